@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import combinations, permutations
 
-from dynamo.cli.common import show
+from dynamo.client.formatting import join_words, plural, time_text
 from dynamo.core.base import reports
 
 NAMED_MAX = 4  # siblings that are described individually
@@ -293,7 +293,7 @@ def _holding(
     holding.synced = answer["synced"]
     hint = answer["hint"]
     if hint and name not in owners:
-        holding.role = f"for {show.listed(hint['homes'])}"
+        holding.role = f"for {join_words(hint['homes'])}"
     obj = answer["row"] if name in owners else hint["obj"] if hint else None
     if obj:
         holding.digest, holding.clock = obj["digest"], _clock(obj)
@@ -332,14 +332,14 @@ def _all_behind(view: KeyView, behind: list[Holding]) -> str:
     for holding in behind:
         groups.setdefault(_amiss(view, holding), []).append(holding.name)
     parts = [
-        f"{show.listed(names)} {amiss if len(names) == 1 else _of_several(amiss)}"
+        f"{join_words(names)} {amiss if len(names) == 1 else _of_several(amiss)}"
         for amiss, names in groups.items()
     ]
     hint_targets = [
         name for name in view.owners if any(hint.hint_target == name for hint in view.hints)
     ]
     if hint_targets:
-        parts.append(f"hints pending for {show.listed(hint_targets)}")
+        parts.append(f"hints pending for {join_words(hint_targets)}")
     return "; ".join(parts)
 
 
@@ -366,7 +366,7 @@ def _behind(view: KeyView, holding: Holding) -> str:
     text = f"{holding.name} {_amiss(view, holding)}"
     if keepers:
         verb = "holds" if len(keepers) == 1 else "hold"
-        text += f"; {show.listed(keepers)} {verb} a hint for it"
+        text += f"; {join_words(keepers)} {verb} a hint for it"
     return text
 
 
@@ -376,7 +376,7 @@ def _amiss(view: KeyView, holding: Holding) -> str:
     if holding.corrupt:
         return "has quarantined a corrupt record"
     if not holding.lacks:
-        return f"still shows {show.plural(holding.superseded, 'superseded value')}"
+        return f"still shows {plural(holding.superseded, 'superseded value')}"
     if not holding.clock:
         return "has not received the key"
     if len(view.values) == 1:
@@ -433,8 +433,8 @@ def _minted(view: KeyView, value: Value) -> str:
     ]
     dots = " and ".join(dot_text(view, dot) for dot in value.dots)
     twice = " (one put, retried)" if len(value.dots) > 1 else ""
-    when = show.clock(value.stamp_ms / 1000)
-    return f"{numbers([value])} was coordinated by {show.listed(places)} as {dots} at {when}{twice}"
+    when = time_text(value.stamp_ms / 1000)
+    return f"{numbers([value])} was coordinated by {join_words(places)} as {dots} at {when}{twice}"
 
 
 def _proof(view: KeyView) -> str:

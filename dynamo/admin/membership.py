@@ -8,9 +8,9 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.survey import Survey
-from dynamo.cli.common import show
-from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import natural_order, plural, sides_text
 from dynamo.core.base import reports
 
 COPYING, SWITCHED = 1, 2  # phases of a partition move (see `dynamo.core.cluster.ring`)
@@ -42,7 +42,7 @@ class Membership:
     def staged(self) -> list[reports.StagedChange]:
         first = next(iter(self.views.values()), None)
         staged = first["staged"] if first else []
-        return sorted(staged, key=lambda change: show.rank(change["node"]))
+        return sorted(staged, key=lambda change: natural_order(change["node"]))
 
     @property
     def outside(self) -> list[str]:
@@ -52,7 +52,7 @@ class Membership:
             for name, member in self.members.items()
             if member["status"] == "out" or member.get("can_rejoin")
         ]
-        return sorted(found, key=show.rank)
+        return sorted(found, key=natural_order)
 
     def sides(self, exact: bool = False) -> list[list[str]]:
         """Group responding nodes by ring state hash, largest group first.
@@ -61,10 +61,10 @@ class Membership:
         """
         groups: dict[str, list[str]] = {}
         stable = not exact and all("stable_hash" in view for view in self.views.values())
-        for name in sorted(self.views, key=show.rank):
+        for name in sorted(self.views, key=natural_order):
             view = self.views[name]
             groups.setdefault(view["stable_hash"] if stable else view["hash"], []).append(name)
-        return sorted(groups.values(), key=lambda group: (-len(group), show.rank(group[0])))
+        return sorted(groups.values(), key=lambda group: (-len(group), natural_order(group[0])))
 
     @cached_property
     def moving(self) -> list[int]:
@@ -120,7 +120,7 @@ class Membership:
         if not self.moving:
             return ""
         count = len(self.moving)
-        text = f"{show.plural(count, 'partition')} of {len(self._registers):,} "
+        text = f"{plural(count, 'partition')} of {len(self._registers):,} "
         text += "has yet to move" if count == 1 else "have yet to move"
         what = [f"{'; '.join(task['changes'])}, {task['task']}" for task in self.running]
         return text + (f" ({' · '.join(what)})" if what else "")
@@ -132,7 +132,7 @@ class Membership:
             found.append(text)
         sides = self.sides()
         if len(sides) > 1 and not self.moving:
-            found.append(f"nodes disagree on the ring state: {show.split(sides)}")
+            found.append(f"nodes disagree on the ring state: {sides_text(sides)}")
         return found
 
     def closed(self) -> list[str]:
@@ -149,18 +149,22 @@ class Membership:
         return found
 
 
-def membership(shell: Shell, found: Survey) -> Membership:
+def membership(connection: AdminConnection, found: Survey) -> Membership:
     """Fetch membership from all responding nodes, and ownership and tasks from the first."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
-    views = shell.admin.status(nodes, reports.MEMBERS, shell.ask_s) if nodes else {}
+    views = (
+        connection.transport.status(nodes, reports.MEMBERS, connection.query_timeout)
+        if nodes
+        else {}
+    )
     ordered = {name: views[name] for name in nodes if "members" in views.get(name, {})}
     first = next((name for name, view in ordered.items() if not view.get("closed")), None)
     if first is None:
         return Membership(ordered, None, [])
     ordered = {first: ordered[first], **ordered}
     source = {first: nodes[first]}
-    table = shell.admin.status(source, reports.TABLE, shell.ask_s).get(first)
-    tasks = shell.admin.status(source, reports.TASKS, shell.ask_s).get(first)
+    table = connection.transport.status(source, reports.TABLE, connection.query_timeout).get(first)
+    tasks = connection.transport.status(source, reports.TASKS, connection.query_timeout).get(first)
     return Membership(ordered, table, tasks["tasks"] if tasks else [])
 
 

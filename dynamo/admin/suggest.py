@@ -12,14 +12,13 @@ from __future__ import annotations
 import base64
 import os
 import re
+import sys
+from collections import deque
 from contextvars import ContextVar
-from functools import partial
 from typing import TYPE_CHECKING, Protocol
 from urllib.parse import quote
 
-import click
-
-from dynamo.cli.common import show
+from dynamo.client.formatting import BASE64, escaped, is_encodable, key_arg
 
 if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey
@@ -35,14 +34,17 @@ IN_BUCKET = IN_GROUP | {"export", "import", "range"}
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
 # A key or name as `repr` quotes it, or a command in backticks.
 _QUOTED = re.compile(r"""(?<!\w)b?(['"])(?:\\.|(?!\1)[^\\])*\1|`dynamo (?P<command>[^`]+)`""")
+recent: deque[str] = deque(maxlen=256)  # the latest suggested commands
 
 
 class Invocation(Protocol):
     """The options of the running command."""
 
-    url: str | None
     bucket_name: str | None
     group: str | bytes | None
+
+    @property
+    def url(self) -> str | None: ...
 
 
 running: ContextVar[Invocation | None] = ContextVar("running", default=None)
@@ -59,7 +61,7 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
         if name in IN_BUCKET:
             options.setdefault("bucket", current.bucket_name)
         if name in IN_GROUP and current.group is not None:
-            options.setdefault("group", _argument(current.group, grouped=False))
+            options.setdefault("group", argument(current.group, grouped=False))
         if not name.startswith(OFFLINE):
             options["url"] = _url(current, options.pop("url", None))
     flags: list[str] = []
@@ -74,38 +76,21 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
         words = [*flags, "--", *words]
     else:
         words += flags
-    return show.unbroken(" ".join(["dynamo", name, *map(show.shell_word, words)]))
-
-
-def again(**changes: object) -> str:
-    """Return the running command with all its arguments and options, apart from `changes`."""
-    context = click.get_current_context()
-    arguments, options = [], dict(changes)
-    for parameter in context.command.params:
-        given = context.params.get(parameter.name or "")
-        if isinstance(parameter.type, show.KeyText) and given is not None:
-            # The name of a group is not a sort key.
-            text = partial(_argument, grouped=False) if parameter.name == "key_group" else key
-            given = tuple(map(text, given)) if isinstance(given, tuple) else text(given)
-        if isinstance(parameter, click.Argument):
-            arguments.append(given)
-        elif parameter.name != "url":
-            options.setdefault(parameter.opts[-1].lstrip("-").replace("-", "_"), given)
-    return command(context.command_path.partition(" ")[2], *arguments, **options)
+    return unbroken(" ".join(["dynamo", name, *map(shell_word, words)]))
 
 
 def key(name: SortKey) -> str:
     """Return a key or prefix as an argument, in base64 if it cannot be printed as it is."""
     current = running.get()
-    return _argument(name, grouped=current is not None and current.group is not None)
+    return argument(name, grouped=current is not None and current.group is not None)
 
 
-def _argument(name: SortKey, grouped: bool) -> str:
-    text = show.key_arg(name, grouped)
-    if not isinstance(name, str | bytes) or show.is_printable(text):
+def argument(name: SortKey, grouped: bool) -> str:
+    text = key_arg(name, grouped)
+    if not isinstance(name, str | bytes) or is_printable(text):
         return text
     raw = name.encode(errors="surrogateescape") if isinstance(name, str) else name
-    return show.BASE64 + base64.b64encode(raw).decode()
+    return BASE64 + base64.b64encode(raw).decode()
 
 
 def from_node(text: str) -> str:
@@ -135,3 +120,25 @@ def _url(current: Invocation, other: object) -> str | None:
         query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
     url = f"{other or address}{'?' if query else ''}{query}"
     return None if url == DEFAULT_URL and not current.url else url
+
+
+def is_printable(text: str) -> bool:
+    """Whether stderr shows text unchanged, so that it can be copied from there."""
+    return escaped(text) == text and is_encodable(text, sys.stderr)
+
+
+def shell_word(text: str) -> str:
+    """`text` as one word of a shell command line that can be copied and run."""
+    import shlex
+
+    if is_printable(text):
+        return shlex.quote(text)
+    octal = re.sub(rb"[^\w ./]", lambda byte: b"\\%03o" % byte[0][0], os.fsencode(text)).decode()
+    # Older shells lack $'...', but command substitution would drop a final newline.
+    return f"$'{octal}'" if text.endswith("\n") else f"\"$(printf '{octal}')\""
+
+
+def unbroken(command: str) -> str:
+    """Return a command line, and keep `wrapped` from breaking it."""
+    recent.append(command)
+    return command

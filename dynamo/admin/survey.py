@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.cli.common import show
-from dynamo.cli.common.shared import Ring, Shell
+from dynamo.admin.connection import AdminConnection, Topology
+from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports
 from dynamo.core.version import FIRST_VERSION
 
@@ -58,7 +58,7 @@ class DuplicateProcess(NamedTuple):
             return f"{stop}, and check its data directory before you delete it"
         if not self.alone:
             return f"{stop}; it has no unreplicated writes"
-        writes = show.plural(self.alone, "key has a write", "keys have writes")
+        writes = plural(self.alone, "key has a write", "keys have writes")
         fetch = (
             f"{suggest.command('aside', url=f'dynamo://{self.address}')} > taken.jsonl, "
             f"{suggest.command('import', 'taken.jsonl')}"
@@ -69,7 +69,7 @@ class DuplicateProcess(NamedTuple):
 class Survey(NamedTuple):
     """The ring, and STATUS of every member that answered."""
 
-    ring: Ring
+    ring: Topology
     answers: Answers
     # The status of duplicate processes, by address.
     others: Answers = {}  # noqa: RUF012
@@ -135,7 +135,9 @@ class Survey(NamedTuple):
             waiting.update(
                 {hint_target: count for hint_target, count in answer["hints"].items() if count}
             )
-        return {hint_target: waiting[hint_target] for hint_target in sorted(waiting, key=show.rank)}
+        return {
+            hint_target: waiting[hint_target] for hint_target in sorted(waiting, key=natural_order)
+        }
 
     def deleted(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
@@ -191,7 +193,7 @@ class Survey(NamedTuple):
                 found[name] = (int(keys), str(self.ring.nodes[name]))
             for other, told in (answer.get("set_aside_by_removed") or {}).items():
                 found[other] = (int(told["keys"]), str(told["address"]))
-        return {name: found[name] for name in sorted(found, key=show.rank)}
+        return {name: found[name] for name in sorted(found, key=natural_order)}
 
     @property
     def full(self) -> list[str]:
@@ -221,7 +223,7 @@ class Survey(NamedTuple):
                 near = [other for other in left if self.see_each_other(name, other)]
                 queue += near
                 left = [other for other in left if other not in near]
-            groups.append(sorted(group, key=show.rank))
+            groups.append(sorted(group, key=natural_order))
         return groups
 
     def see_each_other(self, one: str, other: str) -> bool:
@@ -256,37 +258,39 @@ class Survey(NamedTuple):
         return {name: (first[name] / total, any_[name] / total) for name in self.ring.nodes}
 
 
-def _quorum(ring: Ring) -> int:
+def _quorum(ring: Topology) -> int:
     return ring.n // 2 + 1
 
 
-def survey(shell: Shell) -> Survey:
+def survey(connection: AdminConnection) -> Survey:
     """Ask all members for their status."""
-    ring = shell.ring()
+    ring = connection.ring()
     ring = ring._replace(
-        nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=show.rank)}
+        nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
     )
-    first = min(FIRST_ROUND_S, shell.ask_s)
-    found = _with_answers(shell, Survey(ring, {}), ring.nodes, first)
+    first = min(FIRST_ROUND_S, connection.query_timeout)
+    found = _with_answers(connection, Survey(ring, {}), ring.nodes, first)
     late = {
         name: ring.nodes[name]
         for name in found.silent
         if not found.answers or found.state(name) != "down"
     }
-    if late and shell.ask_s > first:
-        found = _with_answers(shell, found, late, shell.ask_s - first)
+    if late and connection.query_timeout > first:
+        found = _with_answers(connection, found, late, connection.query_timeout - first)
     # In the order of names, whoever was quickest.
     ordered = {name: found.answers[name] for name in ring.nodes if name in found.answers}
     for name in found.locked_out:
         if name in ordered:  # it considers all nodes down, which is not a network partition
             ordered[name]["peers"] = {}
-    return _beside(shell, found._replace(answers=ordered))
+    return _beside(connection, found._replace(answers=ordered))
 
 
-def _with_answers(shell: Shell, found: Survey, nodes: dict[str, Address], wait_s: float) -> Survey:
+def _with_answers(
+    connection: AdminConnection, found: Survey, nodes: dict[str, Address], wait_s: float
+) -> Survey:
     """Add the status and clock offsets of these nodes to a survey."""
     asked_s, began_s = time.time(), time.monotonic()
-    answers = shell.admin.status(nodes, reports.STATUS, wait_s)
+    answers = connection.transport.status(nodes, reports.STATUS, wait_s)
     clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in answers.items() if x.get("wall_ms")}
     return found._replace(
         answers=found.answers | answers,
@@ -295,7 +299,7 @@ def _with_answers(shell: Shell, found: Survey, nodes: dict[str, Address], wait_s
     )
 
 
-def _beside(shell: Shell, found: Survey) -> Survey:
+def _beside(connection: AdminConnection, found: Survey) -> Survey:
     """Query duplicate processes and separate them from the real members.
 
     A duplicate lists itself in the ring, but its status gives the real member's address.
@@ -306,7 +310,7 @@ def _beside(shell: Shell, found: Survey) -> Survey:
         host, _, port = text.rpartition(":")
         return Address(host, int(port))
 
-    wait_s = min(FIRST_ROUND_S, shell.ask_s)
+    wait_s = min(FIRST_ROUND_S, connection.query_timeout)
     ring, answers = found.ring, found.answers
     others = {str(ring.nodes[n]): x for n, x in answers.items() if x.get("duplicate_of")}
     if others:
@@ -315,23 +319,23 @@ def _beside(shell: Shell, found: Survey) -> Survey:
         clocks = {name: ahead_s for name, ahead_s in found.clocks.items() if name not in real}
         found = found._replace(clocks=clocks)
         told = {name: answer for name, answer in answers.items() if name not in real}
-        told |= shell.admin.status(real, reports.STATUS, wait_s)
+        told |= connection.transport.status(real, reports.STATUS, wait_s)
         answers = {name: told[name] for name in ring.nodes if name in told}
     known = {*others, *map(str, ring.nodes.values())}
-    asked = [*shell.seeds(), *(twin.address for twin in Survey(ring, answers).twins())]
+    asked = [*connection.seeds(), *(twin.address for twin in Survey(ring, answers).twins())]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
-        more = shell.admin.status(unknown, reports.STATUS, wait_s)
+        more = connection.transport.status(unknown, reports.STATUS, wait_s)
         others |= {text: answer for text, answer in more.items() if answer.get("duplicate_of")}
     return found._replace(ring=ring, answers=answers, others=others)
 
 
 def ask_those(
-    shell: Shell, found: Survey, what: reports.Query[reports.Reply]
+    connection: AdminConnection, found: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query to the members that responded to the survey."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
-    answers = shell.admin.status(nodes, what, shell.ask_s)
+    answers = connection.transport.status(nodes, what, connection.query_timeout)
     return {name: answers[name] for name in nodes if name in answers}
 
 
@@ -341,7 +345,7 @@ def runs(found: Survey) -> str:
     if len(versions) == 1 and len(found.answers) > 1:
         return f"all {len(found.answers)} responding nodes run {next(iter(versions))}"
     told = [
-        f"{show.listed(names)} {'runs' if len(names) == 1 else 'run'} {version}"
+        f"{join_words(names)} {'runs' if len(names) == 1 else 'run'} {version}"
         for version, names in versions.items()
     ]
     return "; ".join(told) or "no node responded"
@@ -356,7 +360,7 @@ ACCEPT = "restore them from a backup, or run dynamo repair accept"
 
 def kept_aside(name: str, keys: int) -> str:
     """Describe the keys that a node holds for operator review."""
-    return f"{name} has set aside {show.plural(keys, 'key')} that may have been deleted"
+    return f"{name} has set aside {plural(keys, 'key')} that may have been deleted"
 
 
 def gone_keys(answer: reports.Status) -> reports.Loss | None:
@@ -367,10 +371,10 @@ def gone_keys(answer: reports.Status) -> reports.Loss | None:
 
 def keys_lost(gap: reports.Loss) -> str:
     """Describe a loss, such as "12 keys in partitions 3, 5 and 9"."""
-    keys = show.plural(gap["keys"], "key") if gap["keys"] else "some keys"
+    keys = plural(gap["keys"], "key") if gap["keys"] else "some keys"
     if gap["keys"] and not gap["counted"]:
         keys = f"at least {keys}"
     shown = [*map(str, gap["arcs"][:PARTITIONS_SHOWN])]
     if more := len(gap["arcs"]) - len(shown):
         shown.append(f"{more:,} more")
-    return f"{keys} in {'partition' if len(shown) == 1 else 'partitions'} {show.listed(shown)}"
+    return f"{keys} in {'partition' if len(shown) == 1 else 'partitions'} {join_words(shown)}"

@@ -10,23 +10,28 @@ from collections.abc import Iterator
 from heapq import nlargest
 from typing import Literal, TypeVar
 
-from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import Shell
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Unhealthy
+from dynamo.admin.progress import Progress, ProgressCallback, ignore_progress
+from dynamo.client.formatting import join_words
 from dynamo.core.admin.usage import CURSORS_MAX
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import partition_range
 
 Page = TypeVar("Page", bound=reports.PartitionPage)
 
+STEP = "Reading partitions"
 ATTEMPTS = 2  # consecutive unanswered queries after which a node is skipped
 TOO_OLD = "runs a version before 0.4.0"
 SILENT = "did not respond"
 
 
-def bucket_usage(shell: Shell) -> dict[bytes, reports.BucketUsage]:
+def bucket_usage(
+    connection: AdminConnection, progress: ProgressCallback = ignore_progress
+) -> dict[bytes, reports.BucketUsage]:
     """Return the key count and size of every bucket that holds data. This reads every row."""
     totals: dict[bytes, reports.BucketUsage] = {}
-    for page in _pages(shell, reports.USAGE):
+    for page in _pages(connection, reports.USAGE, progress):
         for name, part in page["buckets"].items():
             total = totals.setdefault(bytes.fromhex(name), {"keys": 0, "bytes": 0})
             total["keys"] += part["keys"]
@@ -35,22 +40,30 @@ def bucket_usage(shell: Shell) -> dict[bytes, reports.BucketUsage]:
 
 
 def top_keys(
-    shell: Shell, match: bytes, by: Literal["bytes", "siblings"], limit: int
+    connection: AdminConnection,
+    match: bytes,
+    by: Literal["bytes", "siblings"],
+    limit: int,
+    progress: ProgressCallback = ignore_progress,
 ) -> list[reports.KeyUsage]:
     """Return the largest keys, or those with most siblings, that a full-key prefix selects."""
     top: list[reports.KeyUsage] = []
-    for page in _pages(shell, reports.TOP.about(match.hex())):
+    for page in _pages(connection, reports.TOP.about(match.hex()), progress):
         top = nlargest(limit, top + page["keys"], key=lambda key: (key[by], key["key"]))
     return [key for key in top if by == "bytes" or key["siblings"] > 1]
 
 
-def hot_keys(shell: Shell, match: bytes) -> tuple[dict[bytes, float], dict[str, str]]:
+def hot_keys(
+    connection: AdminConnection, match: bytes
+) -> tuple[dict[bytes, float], dict[str, str]]:
     """Return requests per second by full key, highest first, and why any node is left out."""
-    nodes = shell.nodes()
-    answers = shell.admin.status(nodes, reports.HOT.about(match.hex()), shell.ask_s)
+    nodes = connection.nodes()
+    answers = connection.transport.status(
+        nodes, reports.HOT.about(match.hex()), connection.query_timeout
+    )
     missing = {n: TOO_OLD if n in answers else SILENT for n in nodes if not answers.get(n)}
     if len(missing) == len(nodes):
-        raise exits.Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
+        raise Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
     rates: dict[bytes, float] = defaultdict(float)
     for answer in answers.values():
         for key, rate in answer.get("rates", {}).items():
@@ -59,43 +72,43 @@ def hot_keys(shell: Shell, match: bytes) -> tuple[dict[bytes, float], dict[str, 
 
 
 def reasons(nodes: dict[str, str]) -> str:
-    return show.listed([f"{name} {why}" for name, why in nodes.items()])
+    return join_words([f"{name} {why}" for name, why in nodes.items()])
 
 
-def _pages(shell: Shell, query: reports.Query[Page]) -> Iterator[Page]:
+def _pages(
+    connection: AdminConnection, query: reports.Query[Page], progress: ProgressCallback
+) -> Iterator[Page]:
     """Page through every partition once, on all nodes in parallel, failing over as needed."""
-    ring = shell.ring()
+    ring = connection.ring()
     cursors = {
         partition: partition_range(partition)[0].hex() for partition in range(ring.partitions)
     }
     skipped: dict[str, str] = {}
     unsynced: set[tuple[str, int]] = set()
     failures: Counter[str] = Counter()
-    with shell.progress(ring.partitions, "Reading partitions") as bar:
-        while cursors:
-            work: dict[str, list[str]] = defaultdict(list)
-            for partition, cursor in cursors.items():
-                owners = ring.owners[partition]
-                usable = [x for x in owners if x not in skipped and (x, partition) not in unsynced]
-                if not usable:
-                    why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
-                    raise exits.Unhealthy(f"partition {partition} cannot be read: {why}")
-                work[usable[partition % len(usable)]].append(cursor)
-            queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
-            answers = shell.admin.status_each(ring.nodes, queries, shell.ask_s)
-            for name in work:
-                page = answers.get(name)
-                failures[name] = failures[name] + 1 if page is None else 0
-                if page is None:
-                    if failures[name] >= ATTEMPTS:
-                        skipped[name] = SILENT
-                elif not page.get("cursors") and not page.get("unsynced"):
-                    skipped[name] = TOO_OLD
-                else:
-                    unsynced.update((name, partition) for partition in page["unsynced"])
-                    cursors |= {
-                        int(partition): cursor for partition, cursor in page["cursors"].items()
-                    }
-                    yield page
-            cursors = {partition: cursor for partition, cursor in cursors.items() if cursor}
-            bar.advance(ring.partitions - len(cursors) - bar.done)
+    progress(Progress(STEP, 0, ring.partitions))
+    while cursors:
+        work: dict[str, list[str]] = defaultdict(list)
+        for partition, cursor in cursors.items():
+            owners = ring.owners[partition]
+            usable = [x for x in owners if x not in skipped and (x, partition) not in unsynced]
+            if not usable:
+                why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
+                raise Unhealthy(f"partition {partition} cannot be read: {why}")
+            work[usable[partition % len(usable)]].append(cursor)
+        queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
+        answers = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)
+        for name in work:
+            page = answers.get(name)
+            failures[name] = failures[name] + 1 if page is None else 0
+            if page is None:
+                if failures[name] >= ATTEMPTS:
+                    skipped[name] = SILENT
+            elif not page.get("cursors") and not page.get("unsynced"):
+                skipped[name] = TOO_OLD
+            else:
+                unsynced.update((name, partition) for partition in page["unsynced"])
+                cursors |= {int(partition): cursor for partition, cursor in page["cursors"].items()}
+                yield page
+        cursors = {partition: cursor for partition, cursor in cursors.items() if cursor}
+        progress(Progress(STEP, ring.partitions - len(cursors), ring.partitions))

@@ -17,8 +17,8 @@ from typing import IO, Any, NamedTuple
 
 import msgspec
 
+from dynamo.admin.errors import Refused
 from dynamo.bulk.records import BadLine, line_of, record_of
-from dynamo.cli.common.exits import Refused
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.errors import DynamoError

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from dynamo.bulk import records
 from dynamo.bulk.records import BadLine, Record
-from dynamo.cli.common import show
+from dynamo.client.formatting import key_json, value_text
 from dynamo.core.base import groups
 from dynamo.core.cluster.ring import full_key
 from dynamo.datafiles import dialects, find_field
@@ -254,14 +254,14 @@ def _cause(error: Exception) -> str:
 
 def field_list(names: Collection[str]) -> str:
     """Return a sentence that lists a record's fields."""
-    return f"The fields are: {show.value_text(', '.join(names), 200) or 'none'}"
+    return f"The fields are: {value_text(', '.join(names), 200) or 'none'}"
 
 
 def _prefixed(prefix: str, key: Any) -> object:
     """Put a prefix before a "key" field, or before the name of its group."""
     if type(key) is dict and "group" in key:
         return key | {"group": _prefixed(prefix, key["group"])}
-    return show.key_json(prefix.encode() + records.bytes_of(key))
+    return key_json(prefix.encode() + records.bytes_of(key))
 
 
 def _required(fields: dict[str, Any], wanted: str, role: str) -> Any:

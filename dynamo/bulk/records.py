@@ -30,12 +30,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.bulk.crdt_states import is_state
-from dynamo.cli.common import show
 from dynamo.client.api.raw import Stored
 from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.encoding.codec import AUTO, CUSTOM_TAG_MIN, PICKLE, Coder
 from dynamo.client.errors import CodecError
+from dynamo.client.formatting import entry_text, key_json, key_text, value_json, value_text
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
@@ -89,7 +89,7 @@ def line_of(
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
     return b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
-        _to_json(show.key_json(groups.split(full).bucket)),
+        _to_json(key_json(groups.split(full).bucket)),
         _to_json(key_field(full)),
         b",".join(map(_sibling, payloads)),
         _to_json(Context(context).to_token()),
@@ -102,16 +102,16 @@ def key_field(full: bytes) -> object:
     """Return the "key" field for a full key."""
     _, group, key = groups.split(full)
     if not group:
-        return show.key_json(key)
+        return key_json(key)
     sort = sort_keys.decode(key)
-    field = {"datetime": sort.isoformat()} if isinstance(sort, datetime) else show.value_json(sort)
-    return {"group": show.key_json(group), "sort": field}
+    field = {"datetime": sort.isoformat()} if isinstance(sort, datetime) else value_json(sort)
+    return {"group": key_json(group), "sort": field}
 
 
 def key_label(full: bytes) -> str:
     """Format a full key for a message, without its bucket."""
     _, group, key = groups.split(full)
-    return show.entry_text(group, sort_keys.decode(key)) if group else show.key_text(key)
+    return entry_text(group, sort_keys.decode(key)) if group else key_text(key)
 
 
 def _wrapped(what: str, raw: bytes) -> bytes:
@@ -248,7 +248,7 @@ def _unwrapped(wrapper: dict[str, str], exported: bool) -> bytes:
     except ValueError:
         raise BadLine(
             _BAD_VALUE,
-            f"{show.value_text(wrapper, 40)} looks like an export wrapper but cannot be decoded; "
+            f"{value_text(wrapper, 40)} looks like an export wrapper but cannot be decoded; "
             "to store it as it is written, use --literal",
         ) from None
     if is_state(payload):

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.rollback import Advance, Saved, Selection
-from dynamo.cli.common import show
-from dynamo.cli.common.exits import Refused
 from dynamo.cli.nodes import salvage
 from dynamo.client.api.raw import Stored
+from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS
@@ -117,6 +117,6 @@ class Source:
                 lacking |= absent
         if lacking:
             self.gaps.append(
-                f"the backup lacks {show.listed(sorted(lacking, key=show.rank))}, so keys may be "
-                "missing or stale (copy the backups of all nodes into one directory)"
+                f"the backup lacks {join_words(sorted(lacking, key=natural_order))}, so keys may "
+                "be missing or stale (copy the backups of all nodes into one directory)"
             )

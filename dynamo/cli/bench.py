@@ -29,6 +29,7 @@ from dynamo.cli import benchview
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
+from dynamo.client.formatting import duration_text, escaped, escaped_lines, plural
 from dynamo.datafiles import DataFileError, ReadOptions
 from dynamo.demo.signals import Stops
 
@@ -97,7 +98,7 @@ def bench(
     except (ValueError, OSError, DataFileError) as error:
         raise click.UsageError(str(error)) from None
     for warning in workload.warnings:
-        shell.say(show.escaped(warning))
+        shell.say(escaped(warning))
     settings = replace(settings, log=str(out / oplog.FOLDER) if out else "")
     try:
         if url := shell.url or os.environ.get("DYNAMO_URL"):
@@ -145,7 +146,7 @@ def _settings(
         raise ValueError(
             f"--rate must be positive, and a run must have under {OPS_MAX:,} operations"
         )
-    timeout_s = shell.timeout or max(shell.options().timeout_ms / 1000, 2 * p99_s)
+    timeout_s = shell.timeout or max(shell.connection.options().timeout_ms / 1000, 2 * p99_s)
     return Settings(
         rate=rate or 0.0,
         seconds=seconds,
@@ -184,13 +185,16 @@ def _on_temporary_ring(shell: Shell, workload: Workload, settings: Settings) -> 
 def _on_existing_ring(
     shell: Shell, url: str, workload: Workload, settings: Settings, yes: bool
 ) -> Json:
-    ring, benchmark = shell.ring(), Benchmark(url, workload, settings, shell.options().key)
-    about = f"ring {ring.cluster!r} ({show.plural(len(ring.nodes), 'node')}) at {url}"
+    ring, benchmark = (
+        shell.connection.ring(),
+        Benchmark(url, workload, settings, shell.connection.options().key),
+    )
+    about = f"ring {ring.cluster!r} ({plural(len(ring.nodes), 'node')}) at {url}"
     load = f"send {settings.rate:,.7g} ops/s for {settings.seconds:g} s"
     first = "use" if workload.adds else f"load {workload.count:,} keys into"
     then = load if settings.rate else "raise the rate until the ring misses the goal"
     plan = f"This will {first} the new bucket {benchmark.bucket} of {about}, then {then}."
-    shell.say(show.escaped(plan))
+    shell.say(escaped(plan))
     if workload.groups:
         shell.say(
             "This workload writes to ordered groups. After a ring's first write to a group, it "
@@ -207,8 +211,8 @@ def _on_existing_ring(
                 clear = suggest.command("bucket clear", benchmark.bucket)
                 text = (
                     f"Cleanup is incomplete: {problem}.\nThe remaining keys expire within "
-                    f"{show.span(benchmark.ttl_s)}. To delete them sooner: {clear}"
+                    f"{duration_text(benchmark.ttl_s)}. To delete them sooner: {clear}"
                 )
-                print(show.wrapped(show.escaped_lines(text), sys.stderr), file=sys.stderr)
+                print(show.wrapped(escaped_lines(text), sys.stderr), file=sys.stderr)
     notes = [] if problem else [f"Cleanup: deleted all keys in bucket {benchmark.bucket}."]
     return result | {"cleaned_up": not problem, "notes": notes}

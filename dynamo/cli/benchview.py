@@ -12,6 +12,7 @@ from rich import progress as bars
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.report import Report, Table
 from dynamo.cli.common import show
+from dynamo.client.formatting import escaped
 
 LINE_EVERY_S = 7.0
 STYLES = {True: "bold green", False: "bold red", None: "yellow"}
@@ -31,7 +32,7 @@ def print_report(report: Report) -> None:
         print_table(table)
     print()
     for note in report.notes:
-        print(show.wrapped(show.escaped(note), sys.stdout))
+        print(show.wrapped(escaped(note), sys.stdout))
 
 
 @contextmanager

@@ -51,7 +51,7 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
     if interval is not None and not INTERVAL_S_MIN <= interval <= INTERVAL_S_MAX:
         raise click.UsageError("--interval must be from 1s to 1m")
     with listen(LOOPBACK, port or 0) as listener:
-        shell.ring()  # may discover a local ring and set its URL
+        shell.connection.ring()  # may discover a local ring and set its URL
         # A silent shell with a fixed URL, so that an outage starts no search for another ring.
         url = shell.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
         monitor = Monitor(Shell(True, url, shell.timeout), interval or INTERVAL_S)

@@ -135,7 +135,7 @@ def _check_ring(shell: Shell, tokens: Tokens | None) -> None:
 
     for key in [None] if tokens is None else sorted({*tokens.values()}):
         try:
-            with shell.client(key=key) as client:
+            with shell.connection.client(key=key) as client:
                 client.ping()
         except AccessDenied as error:
             shell.say(f"Warning: {key or 'the access key'}: {error}")

@@ -14,6 +14,7 @@ from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import CONTEXT, Verbs, error_json, sentence
 from dynamo.cli.main import COMMANDS, COMPLETE, SECTIONS
+from dynamo.client.formatting import escaped_lines
 
 
 class LazyGroup(Verbs):
@@ -130,7 +131,7 @@ def complain(error: Exception, as_json: bool) -> None:
         message += f"\nCheck the replicas: {suggest.command('explain', suggest.key(key))}"
     if trace := getattr(error, "trace", None):  # of --explain
         message += f"\n{trace}"
-    print(show.wrapped(show.escaped_lines(f"dynamo: {message}"), sys.stderr), file=sys.stderr)
+    print(show.wrapped(escaped_lines(f"dynamo: {message}"), sys.stderr), file=sys.stderr)
 
 
 def complete(instruction: str) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import platform
 
 from dynamo.admin.survey import FIRST_ROUND_S, Survey, runs
-from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
 
 
@@ -47,8 +47,8 @@ def version(shell: Shell) -> None:
             "Disk storage requires rocksdict, which is not installed. Clients do not need it."
         )
     if ring is not None:
-        silent = f"; {show.listed(ring.silent)}: no response" if ring.silent else ""
-        shell.print(show.escaped(f"Ring {ring.ring.cluster}: {runs(ring)}{silent}"))
+        silent = f"; {join_words(ring.silent)}: no response" if ring.silent else ""
+        shell.print(escaped(f"Ring {ring.ring.cluster}: {runs(ring)}{silent}"))
 
 
 def _format() -> int | None:
@@ -68,8 +68,10 @@ def _ring(shell: Shell) -> Survey | None:
     if shell.timeout is None:
         shell.timeout = FIRST_ROUND_S
     try:
-        ring = shell.ring()
-        answers = shell.admin.status(ring.nodes, reports.STATUS, shell.ask_s)
+        ring = shell.connection.ring()
+        answers = shell.connection.transport.status(
+            ring.nodes, reports.STATUS, shell.connection.query_timeout
+        )
     except ConnectionFailed:
         return None
     except Denied as error:

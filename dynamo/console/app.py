@@ -21,9 +21,10 @@ from starlette.types import ASGIApp
 
 from dynamo.admin import suggest
 from dynamo.admin.transport import Denied
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import AccessDenied, DynamoError
+from dynamo.client.formatting import join_words
 from dynamo.console import keys
 from dynamo.console.buckets import Buckets
 from dynamo.console.history import WINDOWS_S
@@ -68,7 +69,7 @@ def serve_console(monitor: Monitor, listener: socket, demo: Demo | None = None) 
 
 def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     shell = monitor.shell
-    default_bucket = shell.options().bucket
+    default_bucket = shell.connection.options().bucket
 
     def state(request: Request) -> object:
         more = {"demo": demo.state() if demo else None, "bucket": default_bucket}
@@ -77,7 +78,7 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     def history(request: Request) -> object:
         window, allowed = request.query_params.get("window", ""), [*map(str, WINDOWS_S)]
         if window not in allowed:
-            raise HttpError(400, f"window must be {show.listed(allowed, 'or')} seconds")
+            raise HttpError(400, f"window must be {join_words(allowed, 'or')} seconds")
         return monitor.series(int(window), request.query_params.get("node"))
 
     def listing(request: Request) -> object:

@@ -8,8 +8,8 @@ import time
 from dynamo.admin.survey import Survey
 from dynamo.admin.usage import bucket_usage
 from dynamo.cli.bulk.buckets import words
-from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, sentence
+from dynamo.client.formatting import size_text
 from dynamo.core.base import reports
 
 AUTO_COUNT_ROWS_MAX = 100_000  # over all replicas; a larger ring is counted only on request
@@ -33,7 +33,9 @@ class Buckets:
         due = small and time.time() - self._counted_s > AUTO_COUNT_S
         if (count or due) and self._counting.acquire(blocking=False):
             threading.Thread(target=self._count, name="count", daemon=True).start()
-        replies = self._shell.admin.status(found.ring.nodes, reports.BUCKETS, self._shell.ask_s, 1)
+        replies = self._shell.connection.transport.status(
+            found.ring.nodes, reports.BUCKETS, self._shell.connection.query_timeout, 1
+        )
         properties = {
             bytes.fromhex(bucket["bucket"]): words(bucket)
             for reply in replies.values()
@@ -47,7 +49,7 @@ class Buckets:
                 {
                     "name": name.decode(errors="replace"),
                     "keys": None if counted is None else usage[name]["keys"],
-                    "size": None if counted is None else show.size(usage[name]["bytes"]),
+                    "size": None if counted is None else size_text(usage[name]["bytes"]),
                     "properties": properties.get(name, ""),
                 }
                 for name in names[:BUCKETS_MAX]
@@ -60,7 +62,7 @@ class Buckets:
 
     def _count(self) -> None:
         try:
-            self._usage, self._error = bucket_usage(self._shell), ""
+            self._usage, self._error = bucket_usage(self._shell.connection), ""
         except Exception as error:
             self._usage, self._error = None, sentence(error)
         finally:

@@ -10,7 +10,6 @@ import time
 from dynamo.admin import key_view
 from dynamo.admin.key_view import Holding, KeyView, Value
 from dynamo.admin.survey import Survey
-from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.monitor.ring import full_key
 from dynamo.cli.values import explain
@@ -21,7 +20,9 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
+from dynamo.client.formatting import entry_text, key_arg, size_text, value_text
 from dynamo.client.options import bucket_name
+from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
@@ -34,12 +35,12 @@ SEARCH_S = 3.0
 def _full_key(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> bytes:
     """Encode a key and an optional group, which are in the syntax of the command line."""
     try:
-        full = full_key(shell, show.parse_key(group or key), bucket)
+        full = full_key(shell, parse_key(group or key), bucket)
         if group:
             name, _, raw = groups.split(full)
             if len(raw) > groups.GROUP_BYTES_MAX:
                 raise ValueError(f"the group name is longer than {groups.GROUP_BYTES_MAX} bytes")
-            full = groups.prefix(name, raw) + sort_keys.encode(show.parse_sort_key(key))
+            full = groups.prefix(name, raw) + sort_keys.encode(parse_sort_key(key))
     except ValueError as error:
         raise KeyInvalid(str(error), key=key) from error
     limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in found.answers.values())
@@ -53,9 +54,9 @@ def _entry(full: bytes) -> dict[str, str]:
     _, group, raw = groups.split(full)
     key = sort_keys.decode(raw) if group else raw
     return {
-        "label": show.entry_text(group or None, key),
-        "group": show.key_arg(group),
-        "key": show.key_arg(key, bool(group)),
+        "label": entry_text(group or None, key),
+        "group": key_arg(group),
+        "key": key_arg(key, bool(group)),
     }
 
 
@@ -74,12 +75,12 @@ def list_keys(
     keys: set[bytes] = set()
     skipped, window = 0, 1
     seeds = ",".join(str(found.ring.nodes[name]) for name in found.answers)
-    with connect(f"dynamo://{seeds}", key=shell.options().key) as client:
+    with connect(f"dynamo://{seeds}", key=shell.connection.options().key) as client:
         while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
             starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
                 partition: start
             }
-            for pages in _pages(Raw(client), found, match, starts, shell.ask_s):
+            for pages in _pages(Raw(client), found, match, starts, shell.connection.query_timeout):
                 skipped += not pages
                 keys.update(key for page in pages for key in page.keys)
                 start = min((page.upto for page in pages if page.upto), default=b"")
@@ -151,9 +152,9 @@ def _value(view: KeyView, value: Value) -> dict[str, object]:
     expired = "Tombstone" if value.tombstone else "Expired value"
     return {
         "title": f"Value {value.number}" if value.number else expired,
-        "text": show.value_text(explain.decoded(value)) if shown else None,
+        "text": value_text(explain.decoded(value)) if shown else None,
         "deleted": value.tombstone,
-        "size": show.size(value.size),
+        "size": size_text(value.size),
         "dots": [key_view.dot_text(view, dot) for dot in value.dots],
         "written": value.stamp_ms / 1000,
         "expires": value.expires_ms / 1000,

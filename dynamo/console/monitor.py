@@ -49,14 +49,14 @@ class Monitor:
 
     def __exit__(self, *_: object) -> None:
         self._stop.set()
-        self._thread.join(self.shell.ask_s)
+        self._thread.join(self.shell.connection.query_timeout)
 
     def _poll(self) -> None:
         """Query all nodes and publish the result."""
         suggest.running.set(self.shell)
         facts = all_facts(self.shell)
         if not facts.found.answers:
-            raise self.shell.unreachable(map(str, facts.found.ring.nodes.values()))
+            raise self.shell.connection.unreachable(map(str, facts.found.ring.nodes.values()))
         now_s, current = time.time(), problems(facts)
         with self._lock:
             self._history.record(now_s, facts.metrics)

@@ -14,9 +14,9 @@ from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.survey import Survey
 from dynamo.cli.change.transfers import transfer_rows
-from dynamo.cli.common import show
 from dynamo.cli.monitor import status
 from dynamo.cli.monitor.links import link_cell
+from dynamo.client.formatting import natural_order
 from dynamo.console.history import RING, Point
 
 MATRIX_NODES_MAX = 64
@@ -70,14 +70,14 @@ def _segments(facts: Facts) -> list[dict[str, object]]:
     partitions = [
         (owners, partition in moving) for partition, owners in enumerate(facts.found.ring.owners)
     ]
-    runs = sorted(Counter(partitions).items(), key=lambda run: [*map(show.rank, run[0][0])])
+    runs = sorted(Counter(partitions).items(), key=lambda run: [*map(natural_order, run[0][0])])
     return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]
 
 
 def _matrix(found: Survey, current: list[Problem]) -> dict[str, object]:
     """Return the cells of `dynamo links`. In a large ring, nodes with findings are preferred."""
     preferred = dict.fromkeys([*(name for x in current for name in x.nodes), *found.ring.nodes])
-    names = sorted(islice(preferred, MATRIX_NODES_MAX), key=show.rank)
+    names = sorted(islice(preferred, MATRIX_NODES_MAX), key=natural_order)
     rows = [[_cell(found, source, target) for target in names] for source in names]
     return {"nodes": names, "rows": rows, "slow_ms": SLOW_MS}
 

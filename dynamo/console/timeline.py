@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dynamo.admin.health.findings import CRITICAL, DEGRADED
 from dynamo.admin.survey import Survey
-from dynamo.cli.common import show
+from dynamo.client.formatting import plural
 from dynamo.console.snapshot import Problem
 
 EVENTS_MAX = 500
@@ -55,7 +55,7 @@ class Timeline:
             for name in found.ring.nodes
         }
         if not before:
-            text = f"Started monitoring {show.plural(len(after), 'node')}"
+            text = f"Started monitoring {plural(len(after), 'node')}"
             self.events.append(Event(now_s, "info", text))
             return
         for name in before | after:

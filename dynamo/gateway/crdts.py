@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from dynamo.cli.common import show
 from dynamo.client.calls import changes
 from dynamo.client.calls.results import Entry
 from dynamo.client.errors import WrongType
+from dynamo.client.formatting import value_json
 from dynamo.core.values import convergent as cv
 from dynamo.gateway import keys, limits, schemas, values
 from dynamo.gateway.call import Call
@@ -30,7 +30,7 @@ def _value(entry: Entry[bytes], kind: int, value: object) -> Response:
             held = cv.NAMES.get(found, "plain value")
             raise WrongType(f"{entry.key!r} holds a {held}, not a {cv.NAMES[kind]}")
         value = values.CODER.decode(entry.key, payload)
-    return json_response({"value": show.value_json(value)})
+    return json_response({"value": value_json(value)})
 
 
 async def increment(call: Call) -> Response:

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from dynamo.cli.common import show
 from dynamo.client.calls.results import Entry
 from dynamo.client.encoding import codec
+from dynamo.client.formatting import key_json, value_json
 from dynamo.gateway import json_text, limits, messagepack, schemas
 from dynamo.web.responses import HttpError
 
@@ -134,7 +134,7 @@ def _preview(payload: bytes) -> msgspec.Raw | UnsetType:
         is_large = len(payload) > limits.PREVIEW_ITEMS_MAX and payload[0] == codec.AUTO
         if is_large and messagepack.check(payload[1:], sys.maxsize) > limits.PREVIEW_ITEMS_MAX:
             return UNSET
-        return msgspec.Raw(msgspec.json.encode(show.value_json(CODER.decode("", payload))))
+        return msgspec.Raw(msgspec.json.encode(value_json(CODER.decode("", payload))))
     return UNSET
 
 
@@ -142,8 +142,8 @@ def entry_json(entry: Entry[bytes], with_values: bool = True) -> schemas.Entry:
     """Describe a key's state. Identical plain puts count as one sibling, as in the client."""
     payloads = entry.siblings if entry.conflict else entry.siblings[:1]
     return schemas.Entry(
-        key=show.key_json(entry.key),
-        group=UNSET if entry.group is None else show.key_json(entry.group),
+        key=key_json(entry.key),
+        group=UNSET if entry.group is None else key_json(entry.group),
         siblings=[*map(_sibling, payloads, entry.stamps)] if with_values else UNSET,
         context=entry.context.to_token(),
         etag=f'"{entry.etag}"',

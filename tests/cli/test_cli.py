@@ -20,19 +20,31 @@ import click
 import pytest
 
 from dynamo.admin import key_view
+from dynamo.admin.connection import Topology
+from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.health.findings import Facts
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
+from dynamo.admin.suggest import shell_word
 from dynamo.admin.survey import Survey
 from dynamo.cli.bulk.buckets import words
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.progress import progress
-from dynamo.cli.common.shared import DURATION, Ring, command
+from dynamo.cli.common.shared import DURATION, command
 from dynamo.cli.group import cli
 from dynamo.cli.main import COMMANDS, SECTIONS, main
 from dynamo.cli.values.writing import parse_value
 from dynamo.client import errors
 from dynamo.client.causality.context import Context
+from dynamo.client.formatting import (
+    duration_text,
+    escaped,
+    key_arg,
+    size_text,
+    value_json,
+    value_text,
+)
+from dynamo.client.parsing import parse_key
 from dynamo.core.cluster.ring import Member, Table, full_key
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
@@ -184,13 +196,13 @@ def applied(error: errors.DynamoError) -> errors.DynamoError:
         (errors.ConnectionFailed("x", {}), 3),
         (errors.KeyMissing("x"), 4),
         (errors.NotConverged("x"), 5),
-        (exits.Unhealthy("x"), 5),
+        (Unhealthy("x"), 5),
         (errors.ConflictError("x", key="k", siblings=[], context=Context(b"")), 6),
         (errors.QuorumTimeout("x"), 7),
-        (exits.Unfinished("x"), 7),
+        (Unfinished("x"), 7),
         (applied(errors.ConnectionFailed("x", {})), 7),
         (applied(errors.QuorumUnavailable("x")), 7),
-        (exits.Refused("x"), 8),
+        (Refused("x"), 8),
         (KeyboardInterrupt(), 130),
         (PermissionError(13, "Permission denied"), 1),
     ],
@@ -437,20 +449,20 @@ NASTY = "a\x1b[2J\x07\tb\r\nc\x7f\x9b\u202ed\u2028\ufeff"
 
 
 def test_terminal_control_characters_are_escaped() -> None:
-    shown = show.escaped(NASTY)
+    shown = escaped(NASTY)
     assert not re.search("[\x00-\x1f\x7f-\x9f\u202a-\u202e\u2028\ufeff]", shown)
     assert shown == "a\\x1b[2J\\x07\\tb\\r\\nc\\x7f\\x9b\\u202ed\\u2028\\ufeff"
-    assert show.escaped("naïve café – 日本 👍") == "naïve café – 日本 👍"
+    assert escaped("naïve café – 日本 👍") == "naïve café – 日本 👍"
 
 
 @pytest.mark.parametrize("value", [NASTY, {"k\x1b": NASTY}, [NASTY], NASTY.encode()])
 def test_values_are_escaped_whatever_their_type(value: Any) -> None:
-    assert not re.search("[\x00-\x1f\x7f-\x9f\u202e]", show.value_text(value))
+    assert not re.search("[\x00-\x1f\x7f-\x9f\u202e]", value_text(value))
 
 
 @pytest.mark.parametrize("key", ["cart:7", "b64:x", "text:b64:x", "ü", b"\xff\x00", "a\tb", b"abc"])
 def test_keys_round_trip_through_command_line_arguments(key: str | bytes) -> None:
-    back = show.parse_key(show.key_arg(key))
+    back = parse_key(key_arg(key))
     assert (back.encode() if isinstance(back, str) else back) == (
         key.encode() if isinstance(key, str) else key
     )
@@ -458,7 +470,7 @@ def test_keys_round_trip_through_command_line_arguments(key: str | bytes) -> Non
 
 @pytest.mark.parametrize("word", ["cart:7", "a b", "it's", "a\tb", "x\x1b[2J'y\\", "", "$HOME"])
 def test_quoted_word_round_trips_through_the_shell(word: str) -> None:
-    shown = show.shell_word(word)
+    shown = shell_word(word)
     assert not re.search("[\x00-\x1f]", shown)
     ran = subprocess.run(
         ["bash", "-c", f"printf %s {shown}"], capture_output=True, check=True, timeout=10
@@ -478,7 +490,7 @@ def test_quoted_word_round_trips_through_the_shell(word: str) -> None:
     ],
 )
 def test_values_in_json(value: Any, expected: Any) -> None:
-    assert json.loads(json.dumps(show.value_json(value))) == expected
+    assert json.loads(json.dumps(value_json(value))) == expected
 
 
 @pytest.mark.parametrize(
@@ -489,7 +501,7 @@ def test_values_in_json(value: Any, expected: Any) -> None:
     ],
 )
 def test_time_span_formatting(seconds: float, text: str) -> None:
-    assert show.span(seconds) == text
+    assert duration_text(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -497,7 +509,7 @@ def test_time_span_formatting(seconds: float, text: str) -> None:
     [(512, "512 B"), (1434, "1.4 KiB"), (96_468_992, "92 MiB"), (1 << 50, "1024 TiB")],
 )
 def test_byte_size_formatting(count: int, text: str) -> None:
-    assert show.size(count) == text
+    assert size_text(count) == text
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("2", 2), ("500ms", 0.5), (".5s", 0.5), ("1m", 60)])
@@ -741,7 +753,9 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     members = [Member(name, "127.0.0.1", 7000 + at, 7100 + at) for at, name in enumerate(names)]
     table = Table(members, 3, 64)
     nodes = {m.name: Address(m.host, m.client_port) for m in members}
-    ring = Ring("c", 1, 3, 64, 0, 0, nodes, [table.owners(partition) for partition in range(64)])
+    ring = Topology(
+        "c", 1, 3, 64, 0, 0, nodes, [table.owners(partition) for partition in range(64)]
+    )
     answers = {
         name: {
             "peers": {o: "down" if o in down else "up" for o in names if o != name},
@@ -790,7 +804,7 @@ def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None
     from dynamo.cli.nodes.stopping import refuse_if_needed
 
     refuse_if_needed(survey_of(), "n1")
-    with pytest.raises(exits.Refused, match=r"W=2 live replicas, because n4"):
+    with pytest.raises(Refused, match=r"W=2 live replicas, because n4"):
         refuse_if_needed(survey_of({"n4"}), "n1")
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.connection import Topology
 from dynamo.admin.health import checks
 from dynamo.admin.health.checks import CHECKS
 from dynamo.admin.health.findings import Facts, Finding
@@ -16,7 +17,6 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Ring
 from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring as Local
 from dynamo.embedded.ring import local
@@ -75,7 +75,7 @@ def well() -> dict[str, dict[str, dict[str, Any]]]:
 
 def facts(told: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
     nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(NAMES, 1)}
-    ring = Ring("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
+    ring = Topology("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
     clocks = {name: clock["s"] for name, clock in told["clocks"].items()}
     return Facts(
         found=Survey(ring, told["status"], {}, clocks, 0.1),

@@ -3,8 +3,8 @@
 import pytest
 
 import dynamo
+from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Shell
 from tests.support.commands import run_text
 
 
@@ -14,7 +14,7 @@ def test_commands_in_client_errors_keep_the_ring_and_keys_stay_intact(key, monke
         message = f"read of {key!r} failed: n4's ring is not set: run `dynamo cluster join n4`"
         raise dynamo.DynamoError(message, hint="See `dynamo keys list` or `dynamo node start`")
 
-    monkeypatch.setattr(Shell, "client", refuse)
+    monkeypatch.setattr(AdminConnection, "client", refuse)
     monkeypatch.setenv("DYNAMO_KEY", "my admin.key")
     _, error = run_text(capsys, "get", "k", "--url", "dynamo://db1:7001", code=exits.FAILED)
     url = "--url 'dynamo://db1:7001?key=my%20admin.key'"

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.connection import Topology
 from dynamo.admin.health.findings import Facts
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
@@ -22,7 +23,6 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Ring
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
@@ -161,7 +161,7 @@ def answers(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Told:
 
 def survey_of(told: Told) -> Survey:
     nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(told, 1)}
-    return Survey(Ring("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), told)
+    return Survey(Topology("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), told)
 
 
 def found(told: Told) -> list[str]:

@@ -15,6 +15,7 @@ import pytest
 import dynamo
 from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
+from dynamo.client.formatting import escaped, key_arg
 from tests.support.commands import run_json, run_text
 
 AWKWARD = [
@@ -44,7 +45,7 @@ def test_a_shell_reads_any_path_back(shell):
     if shell == "sh":
         paths.remove("end\n")  # needs $'...', which older shells lack
     line = suggest.command("import", *paths, bucket="-b")
-    assert show.escaped(line) == line
+    assert escaped(line) == line
     assert arguments(line, shell) == ["import", "-b", "-b", "--", *paths]
 
 
@@ -77,7 +78,7 @@ class TestOnARing:
         keys, where, place = [*AWKWARD, b"\0\xff"], self.where, kv
         if group is not None:
             keys += [0, -7, datetime(2030, 1, 1, tzinfo=UTC)]
-            where, place = (*where, "-g", show.key_arg(group)), kv.group(group)
+            where, place = (*where, "-g", key_arg(group)), kv.group(group)
         ways = [
             ("get", [], exits.CONFLICT),
             ("explain", [], exits.OK),
@@ -88,7 +89,7 @@ class TestOnARing:
             name, more, code = ways[at % len(ways)]
             for value in (1, 2):
                 place.put(key, value, context=None)
-            word = show.key_arg(key, group is not None)
+            word = key_arg(key, group is not None)
             output = run_text(capsys, name, *where, "--", word, *more, code=code)
             run_text(capsys, *suggested(output, "resolve"))
             assert place.read(key).siblings in ([1], [2])

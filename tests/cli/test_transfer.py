@@ -21,12 +21,12 @@ from hypothesis import strategies as st
 
 import dynamo
 from dynamo._compat.legacy import count_lines, numbered
+from dynamo.admin.errors import Refused
 from dynamo.bulk import exporting, importing
 from dynamo.bulk.exporting import Counts, Subject, Target, pour
 from dynamo.bulk.importing import Load, Stuck
 from dynamo.bulk.records import BadLine, line_of, record_of
 from dynamo.cli.common import exits
-from dynamo.cli.common.exits import Refused
 from dynamo.cli.main import main
 from dynamo.client.api.raw import Raw
 from dynamo.client.encoding.codec import Coder

@@ -69,7 +69,7 @@ class TestOnARing:
     @pytest.mark.parametrize("query", ["usage", "usage ffff", "top x 0000", "hot x"])
     def test_malformed_queries_get_an_error(self, ring, query):
         with Shell(True, ring.url, 10.0) as shell:
-            assert list(shell.ask(query)["n1"]) == ["error"]
+            assert list(shell.connection.query(query)["n1"]) == ["error"]
 
     def test_every_live_key_is_counted_once_or_the_command_fails(self, ring, capsys):
         command = ("bucket", "list", "--all", "--url", ring.url, "--timeout", "1")

@@ -48,7 +48,7 @@ def test_replies_match_their_declared_types(
         code = code_of(RELEASES[release], tmp_path / "code")
         monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=2, partitions=8) as ring, Shell(True, ring.url, 30) as shell:
-        shell.client().put("k", "value")
+        shell.connection.client().put("k", "value")
         at = contact(shell)
         bucket = {"bucket": b"b".hex(), "set": {"r": 1}}
         check(change(shell, at, reports.CHANGE_BUCKET, bucket), reports.Bucket)
@@ -58,6 +58,9 @@ def test_replies_match_their_declared_types(
         check(plan, reports.Plan)
         check(change(shell, at, reports.COMMIT, {"plan": plan["plan"]}), reports.Committed)
         for query, kind in QUERIES.items():
-            check(shell.ask(query)[at.name], kind)
-        check(shell.admin.backup(at.address, str(tmp_path / "backup"), 30)[0], reports.Backup)
+            check(shell.connection.query(query)[at.name], kind)
+        check(
+            shell.connection.transport.backup(at.address, str(tmp_path / "backup"), 30)[0],
+            reports.Backup,
+        )
         check(change(shell, at, reports.DRAIN, {}), reports.Drained)

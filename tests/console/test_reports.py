@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from dynamo.cli.common.exits import Unhealthy
+from dynamo.admin.errors import Unhealthy
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.monitor.doctor import all_facts
 from dynamo.console import keys

@@ -20,8 +20,8 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import dynamo
+from dynamo.admin.errors import Refused
 from dynamo.admin.transport import AdminTransport, Denied
-from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.cli.nodes import backup, stopping
@@ -323,10 +323,10 @@ def test_restore_and_stop_detect_a_running_node_without_an_access_key(
     with holder:
         assert holder.stdout is not None
         holder.stdout.readline()
-        with pytest.raises(exits.Refused, match=rf"n1 is running \(process {holder.pid}\)"):
+        with pytest.raises(Refused, match=rf"n1 is running \(process {holder.pid}\)"):
             backup._check_stopped(rig.settings, config)
     backup._check_stopped(rig.settings, config)  # another process is listening on its port
-    with Shell(False, None, 0.1) as shell, pytest.raises(exits.Refused, match="an access key"):
+    with Shell(False, None, 0.1) as shell, pytest.raises(Refused, match="an access key"):
         stopping._check(shell, rig.settings)
 
 

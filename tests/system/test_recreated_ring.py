@@ -242,16 +242,18 @@ def test_a_client_switches_once_its_key_file_is_valid_for_the_new_ring(
 def test_commands_never_switch(site: Site) -> None:
     site.create()
     with Shell(True, site.url, 10) as shell:
-        nodes, used = shell.nodes(), shell.client()
+        nodes, used = shell.connection.nodes(), shell.connection.client()
         used.ping()
         site.create()
         (address,) = nodes.values()
         for call in (
-            shell.ring,
-            lambda: shell.admin.status(nodes, reports.MEMBERS, 10),
-            lambda: shell.admin.change(address, "bucket", {"bucket": "62", "ttl_ms": 5}, 10),
+            shell.connection.ring,
+            lambda: shell.connection.transport.status(nodes, reports.MEMBERS, 10),
+            lambda: shell.connection.transport.change(
+                address, "bucket", {"bucket": "62", "ttl_ms": 5}, 10
+            ),
             lambda: used.put("k", 1),
-            lambda: shell.client().put("k", 1),
+            lambda: shell.connection.client().put("k", 1),
         ) * 2:
             assert_names_the_cause(dynamo.WrongRing, call)
     with dynamo.connect(site.url, timeout=10) as kv:

@@ -47,7 +47,7 @@ from dynamo.admin.survey import (
     kept_aside,
     keys_lost,
 )
-from dynamo.cli.common import show
+from dynamo.client.formatting import duration_text, join_words, key_text, plural, size_text
 from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
 
 DISK_FREE_MIN = 0.1
@@ -76,7 +76,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
     if count < max(wanted, ring.n):
         yield Finding(
             f"the replication factor is N={wanted or ring.n}, but the ring has only "
-            f"{show.plural(count, 'node')}",
+            f"{plural(count, 'node')}",
             "add nodes: dynamo config init --join FILE, dynamo node start, "
             f"{suggest.command('cluster join')}",
         )
@@ -93,16 +93,16 @@ def copies(facts: Facts) -> Iterator[Finding]:
     nowhere = zones.pop("", [])
     if zones and nowhere:
         yield Finding(
-            f"{show.listed(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
+            f"{join_words(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
             "the other nodes: replicas may share a failure domain",
             'set zone = "..." in the configuration file of each node (in [[members]] for an '
             f"initial member), restart it, then run {suggest.command('cluster plan')}",
         )
     elif zones and len(zones) < min(ring.n, count):
         yield Finding(
-            f"{ring.n} replicas share {show.plural(len(zones), 'zone')} "
+            f"{ring.n} replicas share {plural(len(zones), 'zone')} "
             f"({', '.join(sorted(zones))}): a zone failure may take down most replicas of a key",
-            f"add nodes in {show.plural(min(ring.n, count) - len(zones), 'more zone')}, keeping "
+            f"add nodes in {plural(min(ring.n, count) - len(zones), 'more zone')}, keeping "
             "the zones similar in size: a node alone in its zone would store every key",
         )
 
@@ -117,10 +117,10 @@ def hints(facts: Facts) -> Iterator[Finding]:
             if age_s < (HINT_OLD_S if away else HINT_STUCK_S):
                 continue
             old[target] = True
-            kept = show.plural(hint["count"], "hint")
+            kept = plural(hint["count"], "hint")
             yield Finding(
-                f"{name} holds {kept} for {target} ({show.size(hint['bytes'])}), pending for "
-                f"{show.span(age_s)}" + ("" if away else f", though {target} is up"),
+                f"{name} holds {kept} for {target} ({size_text(hint['bytes'])}), pending for "
+                f"{duration_text(age_s)}" + ("" if away else f", though {target} is up"),
                 _bring_back([target])
                 if away
                 else f"check the log and disk of {target}; "
@@ -132,7 +132,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
         target: count for target, count in facts.found.hints_for().items() if target not in old
     }
     if waiting:
-        total = show.plural(sum(waiting.values()), "hint pending", "hints pending")
+        total = plural(sum(waiting.values()), "hint pending", "hints pending")
         hint_targets = (
             f": {', '.join(f'{count:,} for {target}' for target, count in waiting.items())}"
         )
@@ -145,7 +145,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
     unsure = [name for name, x in facts.found.answers.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
-            f"{show.listed(unsure)} {_is(unsure)} still syncing with other replicas",
+            f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
             suggest.from_node(WAIT),
             "reads rely on the other replicas in the meantime",
             RECOVERING,
@@ -156,7 +156,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
     for name, answer in facts.repair.items():
         for peer, count in answer.get("missed", {}).items():
             yield Finding(
-                f"{name} may lack keys in {show.plural(count, 'partition')}: it does not count "
+                f"{name} may lack keys in {plural(count, 'partition')}: it does not count "
                 f"toward their read quorums, and they cannot move, until it syncs with {peer}, "
                 "which is down",
                 f"bring {peer} back. Only if its disk is lost, run "
@@ -174,7 +174,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
         if age_s > UNVERIFIED_S:
             yield Finding(
                 f"{name} and {peer} have not confirmed partition {partition} in sync for "
-                f"{show.span(age_s)}",
+                f"{duration_text(age_s)}",
                 f"{suggest.command('repair')}; if it does not finish, check "
                 f"{suggest.command('repair status')}",
             )
@@ -185,7 +185,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
     if behind:
         left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
         yield Finding(
-            f"{show.listed(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
+            f"{join_words(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
             "are not yet confirmed in sync with other replicas",
             f"{suggest.from_node(WAIT)}; {suggest.command('repair status')} shows progress",
             "reads with r = 1 may return stale values",
@@ -195,8 +195,8 @@ def _behind(answers: Answers) -> Iterator[Finding]:
     counting = {name: x["counting"] for name, x in answers.items() if x.get("counting")}
     if counting:
         yield Finding(
-            f"{show.listed(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
-            f"{show.plural(sum(counting.values()), 'partition')}",
+            f"{join_words(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
+            f"{plural(sum(counting.values()), 'partition')}",
             suggest.from_node(WAIT),
             "reads and writes continue, but missing data cannot be detected there yet",
             RECOVERING,
@@ -216,7 +216,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
     lost = {name: len(x["lost"]) for name, x in facts.repair.items() if x["lost"]}
     for name, count in lost.items():
         yield Finding(
-            f"{name} has {show.plural(count, 'corrupt key')} with no intact replica",
+            f"{name} has {plural(count, 'corrupt key')} with no intact replica",
             f"list the keys with {suggest.command('repair status')} and write each one again. "
             f"Then replace the disk of {name}",
             "reads of these keys fail",
@@ -224,7 +224,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
         )
     for name, answer in facts.found.answers.items():
         if answer.get("corrupt") and name not in lost:
-            damaged = show.plural(answer["corrupt"], "corrupt record")
+            damaged = plural(answer["corrupt"], "corrupt record")
             yield Finding(
                 f"{name} has quarantined {damaged}, awaiting repair from another replica",
                 f"{suggest.from_node(WAIT)}; if this persists, "
@@ -261,8 +261,8 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
     if keys and kept and age_s > TOMBSTONE_S:
         gone = [name for name in kept if name in facts.found.away]
         yield Finding(
-            f"{show.plural(keys, 'tombstone')} cannot be purged, the oldest for "
-            f"{show.span(age_s)}: {'; '.join(kept.values())}",
+            f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
+            f"{duration_text(age_s)}: {'; '.join(kept.values())}",
             _bring_back(gone)
             if gone
             else f"run {suggest.command('repair')}, and check {suggest.command('transfers')}",
@@ -283,7 +283,7 @@ def aside(facts: Facts) -> Iterator[Finding]:
 
 
 def _bring_back(away: list[str]) -> str:
-    return f"bring {show.listed(away)} back, or: {suggest.command('cluster remove', away[0])}"
+    return f"bring {join_words(away)} back, or: {suggest.command('cluster remove', away[0])}"
 
 
 def transfers(facts: Facts) -> Iterator[Finding]:
@@ -295,9 +295,10 @@ def transfers(facts: Facts) -> Iterator[Finding]:
         ]
         if stuck:
             first = max(stuck, key=lambda item: item["since_ms"])
-            subject = show.plural(len(stuck), "partition is stalled", "partitions are stalled")
+            subject = plural(len(stuck), "partition is stalled", "partitions are stalled")
             yield Finding(
-                f"{subject} at {name}, for {show.span(first['since_ms'] / 1000)}: {first['why']}",
+                f"{subject} at {name}, for {duration_text(first['since_ms'] / 1000)}: "
+                f"{first['why']}",
                 f"{suggest.command('tasks')} shows what blocks the change; --abort rolls it back",
             )
 
@@ -329,7 +330,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
         whole = facts.figure(name, "dynamo_disk_size_bytes")
         if free is not None and whole and free < DISK_FREE_MIN * whole:
             yield Finding(
-                f"{name} has {100 * free / whole:.0f} % of its disk left ({show.size(int(free))}), "
+                f"{name} has {100 * free / whole:.0f} % of its disk left ({size_text(int(free))}), "
                 "and will reject writes once it is full",
                 f"free disk space, or move data off {name} by adding a node: "
                 f"{suggest.command('cluster join', 'NODE')}",
@@ -354,10 +355,10 @@ def large_groups(facts: Facts) -> Iterator[Finding]:
     for group in sorted(reported, key=lambda group: -group["rows"]):
         rows.setdefault((group["bucket"], group["group"], group["arc"]), group["rows"])
     for (bucket, name, partition), count in rows.items():
-        which = f"group {show.key_text(bytes.fromhex(name))}" if name else "a group"
+        which = f"group {key_text(bytes.fromhex(name))}" if name else "a group"
         hidden = "" if name else f" (partition {partition}; its name requires the read role)"
         yield Finding(
-            f"{which} in bucket {show.key_text(bytes.fromhex(bucket))}{hidden} has {count:,} rows, "
+            f"{which} in bucket {key_text(bytes.fromhex(bucket))}{hidden} has {count:,} rows, "
             f"above the supported {GROUP_ROWS_SUPPORTED:,}",
             "split it into smaller groups, for example by day, or delete or expire old keys",
             "anti-entropy compares the whole group to repair one row",

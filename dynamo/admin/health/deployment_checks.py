@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from dynamo.admin import suggest
 from dynamo.admin.health.findings import CRITICAL, DEGRADED, Facts, Finding
-from dynamo.cli.common import show
+from dynamo.client.formatting import join_words, natural_order, plural
 
 SEEDS_SHOWN = 3
 
@@ -17,7 +17,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
     if foreign := {name for answer in answers.values() for name in answer.get("foreign", ())}:
         yield Finding(
             "two separate rings have this name and secret: nodes are rejecting "
-            f"{show.listed(sorted(foreign, key=show.rank))}",
+            f"{join_words(sorted(foreign, key=natural_order))}",
             "check each ring with --url set to one of its nodes, and export any data that you "
             "need from the newer one. Then stop all its nodes, empty their data directories, and "
             "start them while the older ring is reachable",
@@ -50,7 +50,7 @@ def ignored_settings(facts: Facts) -> Iterator[Finding]:
             nodes.setdefault((name, value, answer["settings"][name]), []).append(node)
     for (name, value, stored), names in nodes.items():
         yield Finding(
-            f"{name} = {value} is configured on {show.listed(names)}, but the ring uses "
+            f"{name} = {value} is configured on {join_words(names)}, but the ring uses "
             f"{name} = {stored}",
             f"set {name} = {stored} and restart these nodes. To change the replication factor, "
             "export the data and import it into a new ring",
@@ -71,7 +71,7 @@ def zones(facts: Facts) -> Iterator[Finding]:
     )
     if crowded:
         yield Finding(
-            f"the replicas of {show.plural(crowded, 'partition')} span fewer zones than they could",
+            f"the replicas of {plural(crowded, 'partition')} span fewer zones than they could",
             f"{suggest.command('cluster plan')}, then {suggest.command('cluster commit')}",
             "changing a node's zone does not move data",
         )

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
-from dynamo.cli.common import show
+from dynamo.client.formatting import duration_text
 from dynamo.core.base import reports
 
 HEALTHY, CHANGING, RECOVERING = "healthy", "changing", "recovering"
@@ -33,7 +33,7 @@ class Finding(NamedTuple):
 
     @property
     def told(self) -> str:
-        since = f" for {show.span(self.since_s)}" if self.since_s else ""
+        since = f" for {duration_text(self.since_s)}" if self.since_s else ""
         return self.what + since + (f": {self.why}" if self.why else "")
 
     def as_json(self) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from dynamo.admin.survey import (
     UNMOUNTED,
     Survey,
 )
-from dynamo.cli.common import show
+from dynamo.client.formatting import duration_text, join_words, plural, sides_text
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
@@ -50,12 +50,12 @@ def keys(facts: Facts) -> Iterator[Finding]:
     full = [name for name in found.full if name not in away]
     drained = [name for name, answer in found.answers.items() if answer.get("draining")]
     if live < found.w:
-        need = f"{show.plural(live, 'node is', 'nodes are')} left, but a write needs {found.w}"
+        need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {found.w}"
         yield Finding(f"{gone}no key can be written: {need}", _start(found), level=CRITICAL)
     elif live - len(full) < found.w:
         yield Finding(
-            f"no key can be written: the disks of {show.listed(full)} are full",
-            f"free disk space on {show.listed(full)}: writes resume immediately",
+            f"no key can be written: the disks of {join_words(full)} are full",
+            f"free disk space on {join_words(full)}: writes resume immediately",
             level=CRITICAL,
         )
     elif live - len(full) - len(found.directory_errors) < found.w:
@@ -67,7 +67,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
         )
     elif live and len(drained) >= live:  # one undrained node can coordinate all requests
         yield Finding(
-            f"no key can be read or written: every live node is drained ({show.listed(drained)})",
+            f"no key can be read or written: every live node is drained ({join_words(drained)})",
             suggest.command("node drain", drained[0], off=True),
             level=CRITICAL,
         )
@@ -88,9 +88,9 @@ def who(found: Survey) -> str:
     silent = [name for name in found.away if name not in down]
     parts = []
     if down:
-        parts.append(f"{show.listed(down)} {'is' if len(down) == 1 else 'are'} down")
+        parts.append(f"{join_words(down)} {'is' if len(down) == 1 else 'are'} down")
     if silent:
-        parts.append(f"{show.listed(silent)} {'is' if len(silent) == 1 else 'are'} not responding")
+        parts.append(f"{join_words(silent)} {'is' if len(silent) == 1 else 'are'} not responding")
     return ", ".join(parts)
 
 
@@ -126,13 +126,13 @@ def _refused_settings(found: Survey, name: str) -> tuple[str, str] | None:
             keys = [key for key in AGREED if theirs[key] != ours[key]]
             if "n" in keys:  # the default r and w follow n
                 keys = [key for key in keys if key not in ("r", "w")]
-            has, wanted = (show.listed(f"{x} = {each[x]}" for x in keys) for each in (theirs, ours))
+            has, wanted = (join_words(f"{x} = {each[x]}" for x in keys) for each in (theirs, ours))
             return has, wanted
     return None
 
 
 def _upgrade(names: list[str]) -> str:
-    return f"upgrade and restart {show.listed(names)}, then {suggest.from_node(WAIT)}"
+    return f"upgrade and restart {join_words(names)}, then {suggest.from_node(WAIT)}"
 
 
 def _bring_back(found: Survey, name: str) -> str:
@@ -167,11 +167,11 @@ def _start(found: Survey) -> str:
             return f"set {refused[1]} for {name}, and restart it"
     first = ""
     if off := [name for name in away if found.knocks.get(name) == SILENT]:
-        first = f"restore the machines or network connections of {show.listed(off)}; "
+        first = f"restore the machines or network connections of {join_words(off)}; "
     if hang := [name for name in away if found.knocks.get(name) == OPEN]:
-        first += f"kill the hung processes of {show.listed(hang)}; "
+        first += f"kill the hung processes of {join_words(hang)}; "
     return (
-        f"{first}dynamo node start -c FILE for {show.listed(away)}, then {suggest.from_node(WAIT)}"
+        f"{first}dynamo node start -c FILE for {join_words(away)}, then {suggest.from_node(WAIT)}"
     )
 
 
@@ -180,7 +180,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
     sides, locked_out = found.sides(), found.locked_out
     if len(sides) > 1:
         yield Finding(
-            f"network partition: {show.split(sides)}",
+            f"network partition: {sides_text(sides)}",
             f"fix the network between them, then {suggest.from_node(WAIT)}",
             "each side serves the requests it can, and writes to the same key on both sides "
             "become siblings",
@@ -294,7 +294,7 @@ def doors(facts: Facts) -> Iterator[Finding]:
     wide_open = [name for name, x in facts.found.answers.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
-            f"{show.listed(wide_open)} can be reached from other machines without authentication: "
+            f"{join_words(wide_open)} can be reached from other machines without authentication: "
             "any client has full access",
             "enable authentication: dynamo config init secured --hosts HOST,HOST,... generates "
             "the configuration; see docs/security.md",
@@ -304,7 +304,7 @@ def doors(facts: Facts) -> Iterator[Finding]:
 def versions(facts: Facts) -> Iterator[Finding]:
     runs = facts.found.versions()
     if len(runs) > 1:
-        told = "; ".join(f"{show.listed(names)}: {version}" for version, names in runs.items())
+        told = "; ".join(f"{join_words(names)}: {version}" for version, names in runs.items())
         yield Finding(
             f"the nodes run different versions: {told}",
             "finish the rolling upgrade one node at a time, running "
@@ -321,7 +321,7 @@ def settings(facts: Facts) -> Iterator[Finding]:
     for name, groups in told.items():
         if len(groups) < 2:
             continue
-        each = [f"{value} at {show.listed(nodes)}" for value, nodes in groups.items()]
+        each = [f"{value} at {join_words(nodes)}" for value, nodes in groups.items()]
         fix = "set the same value in every configuration file, and restart the nodes that changed"
         usual = max(groups, key=lambda value: len(groups[value]))
         odd = [node for value, nodes in groups.items() if value != usual for node in nodes]
@@ -332,13 +332,13 @@ def settings(facts: Facts) -> Iterator[Finding]:
                 if len(odd) == 1
                 else "their configuration files, and restart them"
             )
-            fix = f"for {show.listed(odd)}, set {name} = {value} in {them}"
+            fix = f"for {join_words(odd)}, set {name} = {value} in {them}"
         agreed = name in AGREED
         means = "behavior depends on which node a client contacts"
         if agreed:
             means = (
-                f"{show.listed(odd)} and the other nodes reject each other's gossip, and clients "
-                f"of {show.listed(odd)} may get errors"
+                f"{join_words(odd)} and the other nodes reject each other's gossip, and clients "
+                f"of {join_words(odd)} may get errors"
             )
         yield Finding(
             f"nodes have different settings: {name} is {', '.join(each)}",
@@ -356,14 +356,14 @@ def clocks(facts: Facts) -> Iterator[Finding]:
     middle = sorted(ahead.values())[(len(ahead) - 1) // 2]  # as nodes have it: see `ringtime`
     # In whole seconds: `what` shall not change with how long the answers took.
     off = {
-        name: show.span(round(abs(ahead_s - middle)) or 1)
+        name: duration_text(round(abs(ahead_s - middle)) or 1)
         for name, ahead_s in ahead.items()
         if abs(ahead_s - middle) - found.asking_s > SKEW_S
     }
     if off and len(ahead) == 2:
         (apart,) = off.values()
         yield Finding(
-            f"the clocks of {show.listed(list(ahead))} are {apart} apart",
+            f"the clocks of {join_words(list(ahead))} are {apart} apart",
             "synchronize both clocks with NTP: see timedatectl on their machines",
             "two nodes cannot determine which clock is right, so expiry follows the earlier one",
             DEGRADED,

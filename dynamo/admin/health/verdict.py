@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.checks import findings
 from dynamo.admin.health.findings import (
     CHANGING,
@@ -22,7 +23,6 @@ from dynamo.admin.health.findings import (
 from dynamo.admin.health.node_checks import absence, who, why_away
 from dynamo.admin.membership import membership
 from dynamo.admin.survey import Survey, ask_those, survey
-from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 
 KNOCK_S = 0.5  # TCP probe timeout for a node that did not respond
@@ -50,23 +50,25 @@ class Verdict(NamedTuple):
         return self.findings[0].fix if self.findings else ""
 
 
-def ask(shell: Shell) -> Facts:
+def ask(connection: AdminConnection) -> Facts:
     """Collect the facts that `status` and `health` need."""
-    found = survey(shell)
+    found = survey(connection)
     if silent := {name: found.ring.nodes[name] for name in found.silent}:
-        found = found._replace(knocks=shell.admin.knock(silent, min(KNOCK_S, shell.ask_s)))
-    facts = Facts(found, membership(shell, found))
+        found = found._replace(
+            knocks=connection.transport.knock(silent, min(KNOCK_S, connection.query_timeout))
+        )
+    facts = Facts(found, membership(connection, found))
     if any(answer.get("corrupt") for answer in found.answers.values()):
         # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=further(shell, found, reports.REPAIR))
+        return facts._replace(repair=further(connection, found, reports.REPAIR))
     return facts
 
 
 def further(
-    shell: Shell, found: Survey, what: reports.Query[reports.Reply]
+    connection: AdminConnection, found: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query, dropping the empty replies of nodes that do not support it."""
-    return {name: answer for name, answer in ask_those(shell, found, what).items() if answer}
+    return {name: answer for name, answer in ask_those(connection, found, what).items() if answer}
 
 
 def verdict(facts: Facts) -> Verdict:

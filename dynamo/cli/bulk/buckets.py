@@ -7,12 +7,21 @@ from typing import Any
 
 import click
 
-from dynamo.admin import suggest
 from dynamo.admin.usage import bucket_usage
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, change, confirm, contact
-from dynamo.cli.common.shared import DURATION, GROUP, UNITS_S, Level, Shell, command, group
+from dynamo.cli.common.shared import (
+    DURATION,
+    GROUP,
+    UNITS_S,
+    Level,
+    Shell,
+    command,
+    group,
+    repeat_command,
+)
 from dynamo.client.calls.clearing import RATE
+from dynamo.client.formatting import escaped, key_json, key_text, plural, size_text
 from dynamo.core.base import reports
 
 Properties = Mapping[str, Any]
@@ -161,7 +170,8 @@ def list_(shell: Shell, with_data: bool = False) -> None:
 
 
 def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
-    usage = bucket_usage(shell)
+    with shell.progress_callback() as progress:
+        usage = bucket_usage(shell.connection, progress)
     buckets: list[Properties] = [
         {**held.get(name, _defaults(name)), **usage.get(name, {"keys": 0, "bytes": 0})}
         for name in sorted({*held, *usage})
@@ -169,7 +179,7 @@ def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
     if shell.json:
         shell.emit({"buckets": [as_json(one) for one in buckets]})
     elif buckets:
-        rows = [(_name(x), f"{x['keys']:,}", show.size(x["bytes"]), words(x)) for x in buckets]
+        rows = [(_name(x), f"{x['keys']:,}", size_text(x["bytes"]), words(x)) for x in buckets]
         shell.print(show.table(("BUCKET", ">KEYS", ">SIZE", "PROPERTIES"), rows))
     else:
         shell.print("No bucket holds data or has properties.")
@@ -177,7 +187,9 @@ def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
 
 def _all(shell: Shell) -> list[reports.Bucket]:
     at = contact(shell)
-    found = shell.admin.status({at.name: at.address}, reports.BUCKETS, shell.ask_s).get(at.name)
+    found = shell.connection.transport.status(
+        {at.name: at.address}, reports.BUCKETS, shell.connection.query_timeout
+    ).get(at.name)
     return found["buckets"] if found else []
 
 
@@ -191,11 +203,11 @@ def _tell(shell: Shell, held: Properties) -> None:
 
 
 def as_json(held: Properties) -> dict[str, Any]:
-    return {**held, "bucket": show.key_json(bytes.fromhex(held["bucket"]))}
+    return {**held, "bucket": key_json(bytes.fromhex(held["bucket"]))}
 
 
 def _name(held: Properties) -> str:
-    return show.key_text(bytes.fromhex(held["bucket"]))
+    return key_text(bytes.fromhex(held["bucket"]))
 
 
 def _value(held: Properties, field: str) -> str:
@@ -258,10 +270,10 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
         raise click.UsageError("--prefix is empty; omit it to delete every key")
     target = shell.bucket(name)
     target.ping()
-    which = f"every key starting with {show.key_text(prefix)}" if prefix else "every key"
-    where = show.escaped(name)
+    which = f"every key starting with {key_text(prefix)}" if prefix else "every key"
+    where = escaped(name)
     if shell.group is not None:
-        where += f", group {show.key_text(shell.group)}"
+        where += f", group {key_text(shell.group)}"
     confirm(shell, name, yes, f"This permanently deletes {which} in bucket {where}")
     bar = shell.progress(None, "Deleting keys")
     try:
@@ -270,13 +282,13 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
                 prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
             )
     except KeyboardInterrupt:
-        deleted = show.plural(bar.done, "key")
-        shell.say(f"Stopped after deleting at least {deleted}. To finish:\n  {suggest.again()}")
+        deleted = plural(bar.done, "key")
+        shell.say(f"Stopped after deleting at least {deleted}. To finish:\n  {repeat_command()}")
         raise
     if shell.json:
         shell.emit({"bucket": name, "deleted": count})
     else:
-        shell.print(f"Deleted {show.plural(count, 'key')} from {where}.")
+        shell.print(f"Deleted {plural(count, 'key')} from {where}.")
 
 
 for verb in (set_, show_, list_, clear):

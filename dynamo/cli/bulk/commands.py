@@ -13,6 +13,7 @@ from dynamo.admin import suggest
 from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
+from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
 if TYPE_CHECKING:
     from dynamo.client.api.scan_iterators import Scan
@@ -88,19 +89,19 @@ def scan(
 
 def _level(shell: Shell, r: int | str | None) -> int | str | None:
     """Return the scan's consistency level: --r, or 1 if the URL sets r=1."""
-    return 1 if r is None and shell.options().r == 1 else r
+    return 1 if r is None and shell.connection.options().r == 1 else r
 
 
 def _without(missing: Iterable[str], lost: int = 0) -> str:
     """Describe what a partial scan may have missed; "" if it was complete."""
-    if not (names := sorted(missing, key=show.rank)):
+    if not (names := sorted(missing, key=natural_order)):
         return ""
     several = len(names) > 1
     text = (
-        f"Skipped {show.listed(names)}: data stored only on "
+        f"Skipped {join_words(names)}: data stored only on "
         f"{'these nodes' if several else 'this node'} "
     )
-    nobody = f", including {show.plural(lost, 'partition')} with no other replica" if lost else ""
+    nobody = f", including {plural(lost, 'partition')} with no other replica" if lost else ""
     return f"{text}is missing{nobody}."
 
 
@@ -117,23 +118,23 @@ def _end_scan(
         shell.emit(
             {
                 "bucket": name,
-                "prefix": show.key_json(prefix),
+                "prefix": key_json(prefix),
                 **listing.as_json(),
                 "cursor": None if complete else walk.cursor,
                 "complete": complete,
             }
-            | ({"missing": sorted(walk.missing, key=show.rank)} if walk.missing else {})
+            | ({"missing": sorted(walk.missing, key=natural_order)} if walk.missing else {})
         )
         return
     if text := _without(walk.missing):
         shell.say(text)
     if complete:
-        shell.say(f"{show.plural(listing.count, 'key')}, scan complete.")
+        shell.say(f"{plural(listing.count, 'key')}, scan complete.")
     else:
         words = [suggest.key(prefix)] if prefix else []
         _command(
             shell,
-            f"{show.plural(listing.count, 'key')}, and there may be more. To continue:",
+            f"{plural(listing.count, 'key')}, and there may be more. To continue:",
             suggest.command("scan", *words, after=walk.cursor, values=listing.values, r=r),
         )
 
@@ -186,9 +187,9 @@ def export(
     from dynamo.bulk.exporting import Counts, Subject, Target
     from dynamo.client.api.raw import Raw
 
-    ring = shell.ring()
+    ring = shell.connection.ring()
     match = _match(shell, bucket, prefix)
-    tag = Raw(shell.client(timeout=shell.timeout or 5.0)).tag()
+    tag = Raw(shell.connection.client(timeout=shell.timeout or 5.0)).tag()
     r = _level(shell, r)
     rest = r in (1, "one")
     subject, counts = Subject(ring.cluster, tag, ring.partitions, match, rest), Counts()
@@ -205,17 +206,17 @@ def export(
         _end_export(shell, counts, "", walk)
         return exits.OK
     if Path(file).is_dir():
-        raise click.UsageError(f"{show.escaped(file)} is a directory: specify a file")
+        raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
     target = Target(Path(file), subject, counts)
     position = target.open(restart)
     if counts.kept:
-        shell.say(f"{target.partial} already has {show.plural(counts.kept, 'key')}; resuming.")
+        shell.say(f"{target.partial} already has {plural(counts.kept, 'key')}; resuming.")
     try:
         walk = _pour(shell, match, position, target.write, counts, r, what_is_left)
     except BaseException as error:
         target.close()
         shell.say(
-            f"{show.plural(counts.keys, 'key')} so far, in {target.partial}. Run the same command "
+            f"{plural(counts.keys, 'key')} so far, in {target.partial}. Run the same command "
             "to resume."
         )
         if isinstance(error, KeyboardInterrupt):
@@ -237,7 +238,7 @@ def _match(shell: Shell, bucket: str | None, prefix: str | bytes | None) -> byte
 
     if bucket is None and not prefix:
         return b""
-    name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+    name = shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
     raw = prefix.encode() if isinstance(prefix, str) else prefix or b""
     return full_key(name.encode(), raw)
 
@@ -262,7 +263,7 @@ def _pour(
         if what_is_left and isinstance(error, ScanUnavailable):
             _command(shell, "To export from the available nodes without waiting:", what_is_left)
 
-    raw = Raw(shell.client(timeout=shell.timeout or 5.0, tries=6))
+    raw = Raw(shell.connection.client(timeout=shell.timeout or 5.0, tries=6))
     walk = raw.walk(match, position, r)
     with shell.progress(None, "exported keys") as bar:
 
@@ -293,14 +294,14 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
             "skipped": {},
         }
         if walk.missing:
-            summary["missing"] = sorted(walk.missing, key=show.rank)
+            summary["missing"] = sorted(walk.missing, key=natural_order)
         if file:
             shell.emit(summary)
         else:
             print(json.dumps(summary), file=sys.stderr)
         return
     siblings = f" with {counts.siblings:,} values" if counts.siblings != counts.keys else ""
-    where = f" in {show.escaped(file)}" if file else ""
-    shell.say(f"{show.plural(counts.keys, 'key')}{siblings}, {show.size(counts.bytes)}{where}.")
+    where = f" in {escaped(file)}" if file else ""
+    shell.say(f"{plural(counts.keys, 'key')}{siblings}, {size_text(counts.bytes)}{where}.")
     if text := _without(walk.missing, walk.lost):
         shell.say(text)

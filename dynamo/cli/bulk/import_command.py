@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.bulk import importing, records
 from dynamo.bulk.import_items import Intake, Item, Place, Skips
 from dynamo.bulk.importing import KEPT, THERE, WRITTEN, Load, Stuck
@@ -18,9 +19,18 @@ from dynamo.bulk.mapping import FieldOptions, Mapper, field_list
 from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
-from dynamo.cli.common.progress import Progress
-from dynamo.cli.common.shared import Shell, command
+from dynamo.cli.common.progress import ProgressDisplay
+from dynamo.cli.common.shared import Shell, command, repeat_command
 from dynamo.client.api.raw import LenientCoder, Raw
+from dynamo.client.formatting import (
+    duration_text,
+    escaped,
+    key_json,
+    key_text,
+    plural,
+    value_json,
+    value_text,
+)
 from dynamo.client.options import bucket_name
 from dynamo.core.base import groups
 from dynamo.datafiles import (
@@ -97,16 +107,16 @@ def import_(
     Lines from `dynamo export` never replace newer data: they become siblings of it, or are left out
     in a last-write-wins bucket. To undo writes, use `dynamo rollback`.
     """
-    name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+    name = shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
     options = FieldOptions(key_prefix=key_prefix or "", bucket_given=bucket is not None, **fields)
     if options.ttl_field and options.expires_field:
         raise click.UsageError("--ttl-field cannot be used with --expires-field")
     if not options.key_prefix.isprintable():
         raise click.UsageError("--key-prefix must be printable text")
     if not dry_run:
-        shell.ring()  # fail early if the ring is unreachable
+        shell.connection.ring()  # fail early if the ring is unreachable
     if file == "-" and sys.stdin.isatty():
-        raise exits.Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
+        raise Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
     reading = replace(reading, key=options.key or ("key",))
     with open_records(file, reading) as source, scratch_database() as scratch:
         _check_columns(shell, source, reading, bool(options.key))
@@ -147,7 +157,7 @@ class _Run:
         self._unit = "line" if source.format == "jsonl" else "record"
         self.skips, self.doubts = Skips(), Skips()
 
-    def _rows(self, bar: Progress) -> Iterator[Row]:
+    def _rows(self, bar: ProgressDisplay) -> Iterator[Row]:
         for count, row in enumerate(self._source, 1):
             yield row
             if not count % PROGRESS_ROWS:
@@ -175,7 +185,7 @@ class _Run:
     def store(self, intake: Intake, start: Place) -> int:
         shell, code, stopped = self._shell, exits.OK, ""
         timeout = shell.timeout or importing.CALL_S
-        load = Load(Raw(shell.client(timeout=timeout, tries=importing.CALL_TRIES)))
+        load = Load(Raw(shell.connection.client(timeout=timeout, tries=importing.CALL_TRIES)))
         load.skips, load.doubts = self.skips, self.doubts
         with shell.progress(None, "records read") as bar:
             try:
@@ -189,7 +199,7 @@ class _Run:
         written, there, kept = (load.outcomes[each] for each in (WRITTEN, THERE, KEPT))
         resume = load.resume_at or start
         by_record = self._source.format == "json" or start.record > 1
-        again = suggest.again(
+        again = repeat_command(
             from_line=None if by_record else resume.line,
             from_record=resume.record if by_record else None,
         )
@@ -207,7 +217,7 @@ class _Run:
             shell.say("Writes that were in flight are not counted, but may have been stored.")
         if stopped:
             piped = ", with the same input on stdin" if self._file == "-" else ""
-            shell.say(f"{show.escaped(stopped).rstrip('.')}. To resume{piped}:\n  {again}")
+            shell.say(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {again}")
         return code or (exits.FAILED if self.skips.counts else exits.OK)
 
     def _report(self, intake: Intake, result: dict[str, Any], summary: str) -> None:
@@ -226,7 +236,7 @@ class _Run:
             return
         dialect = self._mapper.dialect
         origin = f" from {dialect}" if dialect not in ("", dialects.PLAIN) else ""
-        counted = show.plural(intake.read, self._unit) + (" read" if result.get("stopped") else "")
+        counted = plural(intake.read, self._unit) + (" read" if result.get("stopped") else "")
         skipped = f", {skips.counts.total():,} skipped" if skips.counts else ""
         shell.say(f"{counted}{origin}: {summary}{skipped}.")
         self._list(skips)
@@ -240,9 +250,9 @@ class _Run:
             count, (record, advice) = found.counts[reason], found.examples[reason]
             named = ", ".join(map(str, dict.fromkeys(lines))) + ", ..." * (count > len(lines))
             first = f"; first at record {record}" if self._source.format == "json" else ""
-            self._shell.say(show.escaped(f"  {reason}: {count:,} (line {named}{first})"))
+            self._shell.say(escaped(f"  {reason}: {count:,} (line {named}{first})"))
             if advice and advice != previous:
-                self._shell.say(f"    {show.escaped(advice)}")
+                self._shell.say(f"    {escaped(advice)}")
             previous = advice
 
 
@@ -257,19 +267,19 @@ def _values(item: Item) -> Iterator[tuple[object, float | None]]:
 
 def _preview_rows(item: Item) -> Iterator[tuple[str, ...]]:
     full = item.record.full
-    names = show.key_text(groups.split(full).bucket), show.value_text(records.key_label(full), 200)
+    names = key_text(groups.split(full).bucket), value_text(records.key_label(full), 200)
     for value, ttl_s in _values(item):
-        expires = f"in {show.span(ttl_s)}" if ttl_s else "-"
+        expires = f"in {duration_text(ttl_s)}" if ttl_s else "-"
         # repr distinguishes "7" from 7, and a datetime from its text.
-        yield str(item.place.line), *names, expires, show.value_text(repr(value), 400)
+        yield str(item.place.line), *names, expires, value_text(repr(value), 400)
 
 
 def _preview_json(item: Item) -> dict[str, object]:
     values = list(_values(item))
     return {
         "line": item.place.line,
-        "bucket": show.key_json(groups.split(item.record.full).bucket),
+        "bucket": key_json(groups.split(item.record.full).bucket),
         "key": records.key_field(item.record.full),
-        "siblings": [show.value_json(value) for value, _ in values],
+        "siblings": [value_json(value) for value, _ in values],
         "ttl": [ttl_s for _, ttl_s in values],
     }

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import entry_json, entry_text, key_text, value_json, value_text
 
 if TYPE_CHECKING:
     from dynamo.client.calls.results import Entry
@@ -26,24 +26,24 @@ class Listing:
         if not self._shell.json:
             self._shell.print(self._line(entry))
             return
-        named = show.entry_json(entry.group, entry.key)
+        named = entry_json(entry.group, entry.key)
         with_group = entry.group is not None and self._shell.group is None
         self.keys.append(named if with_group else named["key"])
         if self.values:
-            siblings = [show.value_json(value) for value in entry.siblings]
+            siblings = [value_json(value) for value in entry.siblings]
             self.entries.append(named | {"siblings": siblings})
 
     def _line(self, entry: Entry[Any]) -> str:
         if self._shell.group is None:
-            key = show.entry_text(entry.group, entry.key)
+            key = entry_text(entry.group, entry.key)
         else:
-            key = show.key_text(entry.key, grouped=True)
+            key = key_text(entry.key, grouped=True)
         if not self.values:
             return key
         if entry.conflict:
-            found = " | ".join(show.value_text(value) for value in entry.siblings)
+            found = " | ".join(value_text(value) for value in entry.siblings)
             return f"{key}  {len(entry.siblings)} values: {found}"
-        return f"{key}  {show.value_text(entry.siblings[0])}"
+        return f"{key}  {value_text(entry.siblings[0])}"
 
     def as_json(self) -> dict[str, Any]:
         return {"keys": self.keys, **({"entries": self.entries} if self.values else {})}

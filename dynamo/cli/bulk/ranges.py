@@ -11,6 +11,7 @@ from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.common import key_types, show
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
 from dynamo.client.api.raw import lenient
+from dynamo.client.formatting import key_arg, key_json, plural
 from dynamo.core.base.sort_keys import SortKey
 
 SORT_KEY = show.KeyText(grouped=True)
@@ -69,16 +70,16 @@ def range_(
     complete = next(entries, None) is None
     warning = key_types.warn(shell, bucket, selectors)
     if shell.json:
-        cursor = None if complete or after is None else show.key_arg(after, grouped=True)
-        head = {"bucket": group.name, "group": show.key_json(name)}
+        cursor = None if complete or after is None else key_arg(after, grouped=True)
+        head = {"bucket": group.name, "group": key_json(name)}
         head |= {"warning": warning} if warning else {}
         shell.emit(head | listing.as_json() | {"cursor": cursor, "complete": complete})
     elif complete:
-        shell.say(f"{show.plural(listing.count, 'key')}.")
+        shell.say(f"{plural(listing.count, 'key')}.")
     else:
         bounds = {"start": start, "stop": stop, "prefix": prefix or None, "after": after}
         given = {option: suggest.key(key) for option, key in bounds.items() if key is not None}
         line = suggest.command(
             "range", suggest.key(name), **given, reverse=reverse, limit=limit, values=values, r=r
         )
-        shell.say(f"{show.plural(listing.count, 'key')}, and there are more. To continue:\n{line}")
+        shell.say(f"{plural(listing.count, 'key')}, and there are more. To continue:\n{line}")

@@ -7,6 +7,7 @@ import click
 from dynamo.admin import usage
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import key_json, key_text, size_text
 from dynamo.core.admin.usage import TOP_MAX
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.cluster.ring import full_key
@@ -55,11 +56,14 @@ def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, l
     missing: dict[str, str] = {}
     figures: dict[bytes, dict[str, float]]
     if by == "requests":
-        rates, missing = usage.hot_keys(shell, match)
+        rates, missing = usage.hot_keys(shell.connection, match)
         figures = {key: {"requests_per_s": round(rates[key], 1)} for key in list(rates)[:limit]}
         columns = [">REQUESTS/S"]
     else:
-        found = usage.top_keys(shell, match, "bytes" if by == "size" else "siblings", limit)
+        with shell.progress_callback() as progress:
+            found = usage.top_keys(
+                shell.connection, match, "bytes" if by == "size" else "siblings", limit, progress
+            )
         figures = {
             bytes.fromhex(key["key"]): {"bytes": key["bytes"], "siblings": key["siblings"]}
             for key in found
@@ -93,16 +97,16 @@ def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:
 def _key_json(full: bytes) -> dict[str, object]:
     bucket, group, key = groups.split(full)
     named = {"group": group, "key": sort_keys.decode(key)} if group else {"key": key}
-    return {name: show.key_json(part) for name, part in ({"bucket": bucket} | named).items()}
+    return {name: key_json(part) for name, part in ({"bucket": bucket} | named).items()}
 
 
 def _key_cells(full: bytes) -> tuple[str, str]:
     bucket, group, key = groups.split(full)
     if group:
-        where = f"{show.key_text(bucket)} (group {show.key_text(group)})"
-        return where, show.key_text(sort_keys.decode(key), grouped=True)
-    return show.key_text(bucket), show.key_text(key)
+        where = f"{key_text(bucket)} (group {key_text(group)})"
+        return where, key_text(sort_keys.decode(key), grouped=True)
+    return key_text(bucket), key_text(key)
 
 
 def _cell(name: str, value: float) -> str:
-    return show.size(int(value)) if name == "bytes" else f"{value:,}"
+    return size_text(int(value)) if name == "bytes" else f"{value:,}"

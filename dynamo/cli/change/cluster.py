@@ -12,7 +12,7 @@ from typing import Any, cast
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
 from dynamo.cli.common.changing import (
     DRY_RUN,
     YES,
@@ -26,6 +26,7 @@ from dynamo.cli.common.changing import (
 )
 from dynamo.cli.common.shared import HelpFirst, Shell, command, group
 from dynamo.cli.nodes.config import init as init_of_config
+from dynamo.client.formatting import join_words, plural
 from dynamo.core.base import reports
 
 WEIGHT = click.IntRange(1, 1 << 20)
@@ -192,7 +193,7 @@ def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) ->
     wanted = cast(reports.StagedChange, given)
     if dry_run:
         _check_name(at, body["node"])
-        shell.tell({"would_stage": wanted}, f"Would stage: {words(wanted)}.", "")
+        shell.print_result({"would_stage": wanted}, f"Would stage: {words(wanted)}.", "")
         return
     staged = change(shell, at, reports.STAGE, wanted)["staged"]
     if shell.json:
@@ -206,7 +207,7 @@ def _check_name(at: Contact, node: str) -> None:
     if node not in at.members:
         close = get_close_matches(node, at.members, 1)
         guess = f"did you mean {close[0]}?" if close else f"known: {', '.join(at.members)}"
-        raise exits.Refused(f"unknown node {node!r}; {guess}")
+        raise Refused(f"unknown node {node!r}; {guess}")
 
 
 # --- plan, commit, clear --------------------------------------------------------------------------
@@ -231,11 +232,11 @@ def plan(shell: Shell) -> None:
     at = contact(shell)
     try:
         made = change(shell, at, reports.PLAN, {})
-    except exits.Refused as refusal:
+    except Refused as refusal:
         if at.staged:
             raise
         text = f"There is nothing to plan: {refusal}."
-        shell.tell({"plan": "", "staged": []}, text, "dynamo cluster --help")
+        shell.print_result({"plan": "", "staged": []}, text, "dynamo cluster --help")
         return
     if shell.json:
         shell.emit(made)
@@ -274,7 +275,7 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
     at = contact(shell)
     made = change(shell, at, reports.PLAN, {})
     if not made["plan"].startswith(plan):
-        raise exits.Refused(
+        raise Refused(
             f"the ring or the staged changes have changed since plan {plan}: nothing was committed",
             then=suggest.command("cluster plan"),
         )
@@ -283,7 +284,7 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
         shell.print()
     if dry_run:
         told = {"would_commit": made["plan"], "arcs": made["arcs"], "moves": made["moves"]}
-        shell.tell(told, "Nothing was changed: this was a dry run.", "")
+        shell.print_result(told, "Nothing was changed: this was a dry run.", "")
         return None
     _confirm_plan(shell, made, plan, yes)
     return _committed(shell, change(shell, at, reports.COMMIT, {"plan": made["plan"]}), wait)
@@ -306,11 +307,9 @@ def _committed(shell: Shell, told: reports.Committed, wait: bool) -> int | None:
     if wait:
         shell.say(f"Committed as task {task}.")
         return follow(shell, task)
-    text = (
-        f"Committed as task {task}: {show.plural(told['arcs'], 'partition')} will change owners, "
-    )
-    text += f"{show.plural(told['moves'], 'replica')} will move."
-    shell.tell(
+    text = f"Committed as task {task}: {plural(told['arcs'], 'partition')} will change owners, "
+    text += f"{plural(told['moves'], 'replica')} will move."
+    shell.print_result(
         told,
         text,
         f"{suggest.command('tasks', task, wait=True)}, or {suggest.command('transfers')}",
@@ -333,14 +332,14 @@ def clear(shell: Shell, node: str, dry_run: bool) -> None:
     going = [change for change in at.staged if not node or change["node"] == node]
     if not going:
         whose = f" for {node}" if node else ""
-        shell.tell({"forgotten": [], "staged": at.staged}, f"Nothing is staged{whose}.", "")
+        shell.print_result({"forgotten": [], "staged": at.staged}, f"Nothing is staged{whose}.", "")
         return
-    gone = show.listed(words(change) for change in going)
+    gone = join_words(words(change) for change in going)
     if dry_run:
-        shell.tell({"would_forget": going}, f"Would clear: {gone}.", "")
+        shell.print_result({"would_forget": going}, f"Would clear: {gone}.", "")
         return
     left = change(shell, at, reports.CLEAR, {"node": node} if node else {}).get("staged", [])
-    shell.tell({"forgotten": going, "staged": left}, f"Cleared: {gone}.", "")
+    shell.print_result({"forgotten": going, "staged": left}, f"Cleared: {gone}.", "")
 
 
 # --- init -----------------------------------------------------------------------------------------

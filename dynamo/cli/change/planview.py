@@ -10,6 +10,7 @@ from dynamo.admin.survey import STATE_STYLES
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import duration_text, natural_order, size_text
 from dynamo.core.base import reports
 
 FATES = {
@@ -49,7 +50,7 @@ def _node_table(plan: reports.Plan) -> Any:
     weights = any(node["weight"] != 1 for node in nodes)
     fates = _fates(plan["staged"])
     rows = []
-    for node in sorted(nodes, key=lambda node: show.rank(node["node"])):
+    for node in sorted(nodes, key=lambda node: natural_order(node["node"])):
         cells: list[Any] = [node["node"]]
         cells += [node["zone"] or "–"] if zones else []
         cells += [str(node["weight"])] if weights else []
@@ -96,9 +97,9 @@ def _moves(plan: reports.Plan) -> str:
     if not plan["bytes"]:
         return f"{text}; they contain no data yet."
     limit = plan.get("limit_bytes_per_s")
-    at = f" of {show.size(limit)}/s per node" if limit else " of each node"
-    took = f"about {show.span(plan['seconds'])}" if plan["seconds"] >= 1 else "less than 1 s"
+    at = f" of {size_text(limit)}/s per node" if limit else " of each node"
+    took = f"about {duration_text(plan['seconds'])}" if plan["seconds"] >= 1 else "less than 1 s"
     return (
-        f"{text}: about {show.size(plan['bytes'])}, {took} of copying at the limit{at}, plus "
+        f"{text}: about {size_text(plan['bytes'])}, {took} of copying at the limit{at}, plus "
         "coordination time for each partition."
     )

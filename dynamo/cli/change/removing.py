@@ -5,18 +5,19 @@ from __future__ import annotations
 from dynamo.admin.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import duration_text, plural
 
 
 def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     """Print the node's state, ownership, hints and remaining replicas; silent with --json."""
     if shell.json:
         return
-    found = survey(shell)
+    found = survey(shell.connection)
     if node not in found.ring.nodes:
         return  # it owns no partitions, so no data can be lost
     state = found.state(node)
     silent_s = found.silent_s(node)
-    since = f" {show.span(silent_s)}" if state != "up" and silent_s is not None else ""
+    since = f" {duration_text(silent_s)}" if state != "up" and silent_s is not None else ""
     primary, replica = found.shares()[node]
     shell.print(
         show.text(
@@ -29,7 +30,7 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     shell.print(show.text(f"  {_copies(found, node)}"))
     if waiting := found.hints_for().get(node):
         shell.print(
-            f"  {show.plural(waiting, 'hint')} pending for it will go to the new replicas instead."
+            f"  {plural(waiting, 'hint')} pending for it will go to the new replicas instead."
         )
     if force:
         shell.print("  With --force, any data stored only on this node is abandoned.")
@@ -50,4 +51,4 @@ def _copies(found: Survey, node: str) -> str:
         part = 100 * bare / len(found.ring.owners)
         return f"{part:.1f} % of the keys have no other live replica."
     least = min(left)
-    return f"Each of its partitions has at least {show.plural(least, 'other live replica')}."
+    return f"Each of its partitions has at least {plural(least, 'other live replica')}."

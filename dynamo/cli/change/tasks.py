@@ -9,9 +9,11 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import duration_text, escaped, join_words, plural, time_text
 from dynamo.core.base import reports
 
 POLL_S = 0.25
@@ -74,7 +76,7 @@ def _patiently(shell: Shell) -> Contact:
     while True:
         try:
             return contact(shell)
-        except (ConnectionError, exits.Unhealthy):
+        except (ConnectionError, Unhealthy):
             if time.monotonic() >= until:
                 raise
         time.sleep(POLL_S)
@@ -83,8 +85,10 @@ def _patiently(shell: Shell) -> Contact:
 def listed(shell: Shell, at: Contact) -> list[Task]:
     """Return the contact's tasks, adding the blockers that other nodes report."""
     up = {name for name, member in at.members.items() if member["state"] == "up"}
-    nodes = {name: address for name, address in shell.nodes().items() if name in up}
-    answers = shell.admin.status(nodes | {at.name: at.address}, reports.TASKS, shell.ask_s)
+    nodes = {name: address for name, address in shell.connection.nodes().items() if name in up}
+    answers = shell.connection.transport.status(
+        nodes | {at.name: at.address}, reports.TASKS, shell.connection.query_timeout
+    )
     known = list(own["tasks"]) if (own := answers.get(at.name)) else []
     told = [task for answer in answers.values() for task in answer.get("tasks", ())]
     for task in known:
@@ -104,9 +108,9 @@ def chosen(known: list[Task], word: str, state: str) -> Task | None:
     if len(exact or fitting) == 1:
         return (exact or fitting)[0]
     if fitting:
-        ids = show.listed([task["task"] for task in fitting])
+        ids = join_words([task["task"] for task in fitting])
         raise click.UsageError(f"{word} matches {ids}: give a longer prefix")
-    ids = show.listed([task["task"] for task in known]) if known else "none"
+    ids = join_words([task["task"] for task in known]) if known else "none"
     raise click.UsageError(f"there is no task {word!r}; known tasks: {ids}")
 
 
@@ -137,7 +141,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
         (
             task["task"],
             show.text((task["state"], STYLES.get(task["state"], ""))),
-            show.clock(task["started_wall_ms"] / 1000),
+            time_text(task["started_wall_ms"] / 1000),
             done_text(task)
             if task["state"] == RUNNING
             else "all"
@@ -174,11 +178,11 @@ def _show_one(shell: Shell, task: Task) -> None:
             (task["task"], "bold"),
             "  ",
             (state, STYLES.get(state, "")),
-            f", started {show.clock(started)} ({show.span(time.time() - started)} ago)",
+            f", started {time_text(started)} ({duration_text(time.time() - started)} ago)",
         )
     )
     for sentence in task["changes"]:
-        shell.print(f"  {show.escaped(sentence)}")
+        shell.print(f"  {escaped(sentence)}")
     shell.print(f"\nPartitions done: {done_text(task)}")
     if task.get("waiting"):
         shell.print(show.notes((("waiting", "yellow"), str(why)) for why in task["waiting"]))
@@ -225,7 +229,7 @@ def _effect(task: Task, verb: str) -> str:
     if verb == "resume":
         return "Its changes are replanned and continue."
     left = task["arcs"] - task["arcs_done"]
-    stays = f"{show.plural(left, 'partition')} not yet moved {'stays' if left == 1 else 'stay'}"
+    stays = f"{plural(left, 'partition')} not yet moved {'stays' if left == 1 else 'stay'}"
     return f"The previous ownership is restored: {stays}, {task['arcs_done']:,} will move back."
 
 
@@ -250,13 +254,13 @@ def follow(shell: Shell, name: str) -> int:
         shell.emit(ended)
     if ended["state"] != "done":
         why = next(iter(ended.get("waiting", ())), "")
-        raise exits.TaskEnded(
+        raise TaskEnded(
             f"{name} was {ended['state']} with {done_text(ended)} partitions in place",
             hint=f"{why[:1].upper()}{why[1:]}" if why else f"All tasks: {suggest.command('tasks')}",
         )
     if not shell.json:
-        took = show.span(time.time() - ended["started_wall_ms"] / 1000)
-        outcome = f"{show.plural(ended['arcs'], 'partition')} in place"
+        took = duration_text(time.time() - ended["started_wall_ms"] / 1000)
+        outcome = f"{plural(ended['arcs'], 'partition')} in place"
         outcome = outcome if ended["arcs"] else "No partition had to move"
         shell.print(
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
@@ -273,7 +277,7 @@ def _after(changes: list[str]) -> str:
     if not left:
         return suggest.command("status")
     holds = "it holds" if len(left) == 1 else "they hold"
-    return f"dynamo node stop -c FILE for {show.listed(left)}: {holds} no data"
+    return f"dynamo node stop -c FILE for {join_words(left)}: {holds} no data"
 
 
 def _await(shell: Shell, name: str) -> Task:
@@ -296,11 +300,9 @@ def _await(shell: Shell, name: str) -> Task:
                     return task
                 said = _say_why(shell, bar, name, task, said)
             elif now - heard > SILENCE_S:
-                raise exits.Unfinished(
-                    f"no node has reported on {name} for {show.span(now - heard)}"
-                )
+                raise Unfinished(f"no node has reported on {name} for {duration_text(now - heard)}")
             if now >= deadline:
-                raise exits.Unfinished(
+                raise Unfinished(
                     f"{name} did not finish in time and is still running",
                     hint=f"Watch it: {suggest.command('tasks', name, wait=True)}",
                 )
@@ -314,7 +316,7 @@ def _say_why(shell: Shell, bar: Any, name: str, task: Task, said: str) -> str:
     if why != said:
         bar.rename(f"{name}: waiting" if why else f"{name}: partitions in place")
         if why:
-            shell.say(f"{name} is waiting: {show.escaped(why)}")
+            shell.say(f"{name} is waiting: {escaped(why)}")
     return why
 
 
@@ -322,6 +324,6 @@ def _latest(shell: Shell, name: str) -> Task | None:
     """Fetch the task, or return None if no node can report on it."""
     try:
         known = listed(shell, contact(shell))
-    except (ConnectionError, exits.Unhealthy, exits.Refused):
+    except (ConnectionError, Unhealthy, Refused):
         return None
     return next((task for task in known if task["task"] == name), None)

@@ -10,6 +10,15 @@ from dynamo.admin.membership import Membership, membership
 from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import (
+    duration_text,
+    escaped,
+    join_words,
+    natural_order,
+    plural,
+    sides_text,
+    size_text,
+)
 from dynamo.core.base import reports
 
 PHASES = ("stable", "copying", "switched", "done")
@@ -30,9 +39,9 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 )
 def transfers(shell: Shell) -> None:
     """Show partition transfers, their progress, and what blocks them."""
-    found = survey(shell)
-    answers = ask_those(shell, found, reports.TRANSFERS)
-    known = membership(shell, found)
+    found = survey(shell.connection)
+    answers = ask_those(shell.connection, found, reports.TRANSFERS)
+    known = membership(shell.connection, found)
     if shell.json:
         left = len(known.moving)
         shell.emit({"arcs_left": left, "nodes": list(answers.values()), "silent": found.silent})
@@ -64,8 +73,8 @@ def transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, 
             f"{sources or '–'} → {item['to'] or '–'}",
             _phase(item),
             f"{item['rows']:,}" if item["rows"] else "–",
-            show.size(item["bytes"]) if item["bytes"] else "–",
-            show.span(item["since_ms"] / 1000),
+            size_text(item["bytes"]) if item["bytes"] else "–",
+            duration_text(item["since_ms"] / 1000),
         )
 
 
@@ -91,9 +100,9 @@ def _waits(answers: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str],
         named = [f"{partition:,}" for partition in which[:PARTITIONS_MAX]]
         if len(which) > PARTITIONS_MAX:
             named.append(f"{len(which) - PARTITIONS_MAX:,} more")
-        text = f"{name}, partition{'s' if len(which) > 1 else ''} {show.listed(named)}: {why}"
+        text = f"{name}, partition{'s' if len(which) > 1 else ''} {join_words(named)}: {why}"
         if again_ms[name, why]:
-            text += f"; retrying in {show.span(again_ms[name, why] / 1000)}"
+            text += f"; retrying in {duration_text(again_ms[name, why] / 1000)}"
         found.append((("waiting", "yellow"), text))
     return found
 
@@ -103,8 +112,8 @@ def _rates(answers: dict[str, reports.Transfers]) -> Iterator[str]:
         rate, limit = answer.get("rate_bytes_per_s", 0), answer.get("limit_bytes_per_s", 0)
         if not rate:
             continue
-        of = f" of at most {show.size(int(limit))}/s" if limit else ""
-        yield f"{show.escaped(name)} is receiving {show.size(int(rate))}/s{of}."
+        of = f" of at most {size_text(int(limit))}/s" if limit else ""
+        yield f"{escaped(name)} is receiving {size_text(int(rate))}/s{of}."
 
 
 def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
@@ -114,7 +123,7 @@ def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
     elif not some:
         text = "No transfers: every partition is on its target replicas."
     if found.silent:
-        text += f" No response from {show.listed(found.silent)}."
+        text += f" No response from {join_words(found.silent)}."
     return text
 
 
@@ -132,9 +141,9 @@ def gossip(shell: Shell) -> None:
 
     VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
-    found = survey(shell)
-    answers = ask_those(shell, found, reports.GOSSIP)
-    known = membership(shell, found)
+    found = survey(shell.connection)
+    answers = ask_those(shell.connection, found, reports.GOSSIP)
+    known = membership(shell.connection, found)
     if shell.json:
         views = known.sides(exact=True)
         shell.emit({"views": views, "nodes": list(answers.values()), "silent": found.silent})
@@ -176,10 +185,12 @@ def _gossip_rows(
 def _talks(peers: dict[str, reports.GossipPeer]) -> Any:
     """List exchanges, latest first. Peers whose state differed are yellow."""
     most = PEERS_MAX if show.columns() >= WIDE else PEERS_MIN
-    latest = sorted(peers.items(), key=lambda peer: (peer[1]["ago_ms"], show.rank(peer[0])))[:most]
+    latest = sorted(peers.items(), key=lambda peer: (peer[1]["ago_ms"], natural_order(peer[0])))[
+        :most
+    ]
     parts: list[str | tuple[str, str]] = []
     for name, talk in latest:
-        text = f"{', ' if parts else ''}{name} {show.span(talk['ago_ms'] / 1000)}"
+        text = f"{', ' if parts else ''}{name} {duration_text(talk['ago_ms'] / 1000)}"
         parts.append((text, "" if talk["same"] else "yellow"))
     return show.text(*parts) if parts else "–"
 
@@ -189,7 +200,7 @@ def _gossip_summary(
 ) -> list[str | tuple[str, str]]:
     count = sum(map(len, sides))
     if len(sides) > 1:
-        text = f": there are {len(sides)} views of the ring: {show.split(sides)}."
+        text = f": there are {len(sides)} views of the ring: {sides_text(sides)}."
         return [("NOT CONVERGED", "bold yellow"), text]
     if not count:
         return ["No node reported its ring state."]
@@ -202,9 +213,8 @@ def _gossip_summary(
     text = f": {who[0].lower()}{who[1:]} the ring."
     if refused:
         text += (
-            f" Refused since startup: {show.plural(refused, 'item')}, malformed or from another "
-            "ring."
+            f" Refused since startup: {plural(refused, 'item')}, malformed or from another ring."
         )
     if found.silent:
-        text += f" No response from {show.listed(found.silent)}."
+        text += f" No response from {join_words(found.silent)}."
     return [("CONVERGED", "bold green"), text]

@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.survey import FIRST_ROUND_S
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import duration_text, escaped, join_words, natural_order
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
@@ -69,26 +71,32 @@ def contact(shell: Shell) -> Contact:
 
     Tries twice, the second time with a longer timeout.
     """
-    nodes = shell.nodes()
+    nodes = shell.connection.nodes()
     answers: dict[str, reports.Members] = {}
-    for patience in (min(FIRST_ROUND_S, shell.ask_s), shell.ask_s):
-        answers = shell.admin.status(nodes, reports.MEMBERS, patience)
+    for patience in (
+        min(FIRST_ROUND_S, shell.connection.query_timeout),
+        shell.connection.query_timeout,
+    ):
+        answers = shell.connection.transport.status(nodes, reports.MEMBERS, patience)
         serving = [
             Contact(name, address, answers[name])
             for name, address in nodes.items()
             if "members" in answers.get(name, {}) and not answers[name].get("closed")
         ]
         for found in serving:
-            if 2 * found.reached > len(nodes) or patience == shell.ask_s:
+            if 2 * found.reached > len(nodes) or patience == shell.connection.query_timeout:
                 return max(serving, key=lambda one: 2 * one.reached > len(nodes))
     for view in answers.values():
         if view.get("closed"):
-            raise exits.Refused(view["closed"])
+            raise Refused(view["closed"])
     if answers:
-        raise exits.Unhealthy(
+        raise Unhealthy(
             "no node returned membership details; the nodes may be running an older version"
         )
-    raise exits.Unhealthy(f"{show.listed(nodes)} did not respond within {show.span(shell.ask_s)}")
+    raise Unhealthy(
+        f"{join_words(nodes)} did not respond within "
+        f"{duration_text(shell.connection.query_timeout)}"
+    )
 
 
 def await_heard(shell: Shell, name: str) -> Contact:
@@ -99,7 +107,7 @@ def await_heard(shell: Shell, name: str) -> Contact:
     at = contact(shell)
     if not name or at.knows(name):
         return at
-    shell.say(f"Waiting for the ring to discover {show.escaped(name)}.")
+    shell.say(f"Waiting for the ring to discover {escaped(name)}.")
     patience = HEARD_S if shell.timeout is None else min(shell.timeout, HEARD_S)
     until = time.monotonic() + patience
     while not at.knows(name) and time.monotonic() < until:
@@ -113,10 +121,10 @@ def change(
 ) -> reports.Reply:
     """Request a change and return the reply. Raises Refused with the node's error message."""
     seconds = shell.timeout or CHANGE_S
-    answer = shell.admin.change(at.address, verb, body, seconds)
+    answer = shell.connection.transport.change(at.address, verb, body, seconds)
     if answer is None:
-        error = exits.Unfinished(
-            f"{at.name} did not respond within {show.span(seconds)}: the change may have been "
+        error = Unfinished(
+            f"{at.name} did not respond within {duration_text(seconds)}: the change may have been "
             "applied",
             hint=f"Check with {suggest.command('cluster plan')} or {suggest.command('tasks')}",
         )
@@ -124,7 +132,7 @@ def change(
         raise error
     done, told = answer
     if not done:
-        raise exits.Refused(
+        raise Refused(
             str(told.get("error", "refused")), then=suggest.from_node(str(told.get("try", "")))
         )
     return cast(reports.Reply, told)
@@ -135,15 +143,15 @@ def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
     if yes:
         return
     if shell.json or not sys.stdin.isatty():
-        raise exits.Refused(
+        raise Refused(
             f"{what}: confirmation is required, but the command is not running interactively",
             hint="Add --yes",
         )
     sys.stdout.flush()
-    print(f"{what}. To continue, type {show.escaped(word)}: ", end="", file=sys.stderr, flush=True)
+    print(f"{what}. To continue, type {escaped(word)}: ", end="", file=sys.stderr, flush=True)
     typed = sys.stdin.readline()
     if typed.strip() != word:
-        raise exits.Refused("the confirmation did not match: nothing was changed")
+        raise Refused("the confirmation did not match: nothing was changed")
 
 
 # --- formatting -----------------------------------------------------------------------------------
@@ -169,7 +177,7 @@ def words(staged: reports.StagedChange) -> str:
 
 def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:
     """Print the staged changes, one per line."""
-    changes = [words(x) for x in sorted(staged, key=lambda x: show.rank(x["node"]))]
+    changes = [words(x) for x in sorted(staged, key=lambda x: natural_order(x["node"]))]
     if not changes:
         shell.print("Nothing is staged.")
     for at, text in enumerate(changes):

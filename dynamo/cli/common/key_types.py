@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dynamo.cli.common import show
+from dynamo.client.formatting import key_text
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def warn(shell: Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
         lowest, highest = types[0], types[-1]
         if not lowest <= type_of(key) <= highest or (resembles_number(key) and lowest != TEXT):
             text = (
-                f"{show.key_text(key, True)} is read as {NAMES[type_of(key)]}, but the group has "
+                f"{key_text(key, True)} is read as {NAMES[type_of(key)]}, but the group has "
                 f"{NAMES[lowest]} keys. {_ADVICE[lowest]}"
                 f"{'' if lowest == TEXT else '; a prefix selects only text keys'}"
             )

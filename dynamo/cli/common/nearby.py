@@ -15,8 +15,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo.cli.common import show
 from dynamo.client.errors import ConnectionFailed, DynamoError
+from dynamo.client.formatting import join_words, natural_order
 from dynamo.client.options import DEFAULT_PORT
 from dynamo.core.base import messages as m
 
@@ -65,7 +65,7 @@ class Near(NamedTuple):
     url: str
 
     def __str__(self) -> str:
-        return f"ring {self.cluster} ({show.listed(self.nodes)})"
+        return f"ring {self.cluster} ({join_words(self.nodes)})"
 
 
 def is_free(port: int, host: str = HOST) -> bool:
@@ -99,7 +99,7 @@ def find(admin: AdminTransport, key: str, command: str) -> tuple[Near, str] | No
     if len(rings) == 1 and command in READING:
         return rings[0], "the only ring on nearby ports"
     raise ConnectionFailed(
-        f"no node reachable at {DEFAULT}. Found {show.listed(map(str, rings))} on other local "
+        f"no node reachable at {DEFAULT}. Found {join_words(map(str, rings))} on other local "
         f"ports, but cannot safely select {'it' if len(rings) == 1 else 'one of them'} "
         "automatically",
         {DEFAULT: "no process is listening"},
@@ -139,9 +139,11 @@ def _answering(admin: AdminTransport, key: str, places: Mapping[str, Address]) -
 def _near(at: str, answer: m.RingIs) -> Near:
     members = {f"{host}:{port}": name for name, host, port in answer.members}
     names = {name: place for place, name in members.items()}
-    seeds = [names[name] for name in sorted(names, key=show.rank) if names[name].startswith("127.")]
+    seeds = [
+        names[name] for name in sorted(names, key=natural_order) if names[name].startswith("127.")
+    ]
     url = f"dynamo://{','.join(seeds or [at])}"
-    return Near(answer.cluster, sorted(names, key=show.rank), members.get(at, at), at, url)
+    return Near(answer.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
 
 
 def _tag(at: str, key: str) -> str:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from types import TracebackType
 from typing import Any, Self
+
+from dynamo.admin.progress import Progress, ProgressCallback
+from dynamo.client.formatting import escaped
 
 LINE_EVERY_S = 2.0
 
 
-class Progress:
+class ProgressDisplay:
     """A silent progress counter, and the base class of the visible ones."""
 
     def __init__(self, total: int | None, what: str) -> None:
@@ -38,7 +43,7 @@ class Progress:
         self.what = what
 
 
-class _Lines(Progress):
+class _Lines(ProgressDisplay):
     """For pipes and logs: silent for the first seconds, then a line every few."""
 
     def __init__(self, total: int | None, what: str) -> None:
@@ -55,7 +60,7 @@ class _Lines(Progress):
             print(f"{self.what}: {self.done:,}{of} ({rate:,.0f}/s)", file=sys.stderr, flush=True)
 
 
-class _Bar(Progress):
+class _Bar(ProgressDisplay):
     """For terminals."""
 
     def __init__(self, total: int | None, what: str) -> None:
@@ -82,7 +87,7 @@ class _Bar(Progress):
         if total is not None:
             columns += [TextColumn("·"), TimeRemainingColumn(), TextColumn("left")]
         self._bar = Bar(*columns, console=show.console(stderr=True), transient=True)
-        self._task = self._bar.add_task(show.escaped(what), total=total)
+        self._task = self._bar.add_task(escaped(what), total=total)
 
     def __enter__(self) -> Self:
         self._bar.start()
@@ -101,18 +106,32 @@ class _Bar(Progress):
         self._bar.update(self._task, completed=self.done)
 
     def rename(self, what: str) -> None:
-        from dynamo.cli.common import show
-
         super().rename(what)
-        self._bar.update(self._task, description=show.escaped(what))
+        self._bar.update(self._task, description=escaped(what))
 
 
-def progress(total: int | None, what: str, silent: bool = False) -> Progress:
+def progress(total: int | None, what: str, silent: bool = False) -> ProgressDisplay:
     """Return a progress reporter suitable for stderr."""
     from dynamo.cli.common import show
 
     if silent:
-        return Progress(total, what)
+        return ProgressDisplay(total, what)
     if show.lively(sys.stderr):
         return _Bar(total, what)
     return _Lines(total, what)
+
+
+@contextmanager
+def progress_callback(silent: bool = False) -> Iterator[ProgressCallback]:
+    """Yield a callback that displays the progress of an admin operation, one step at a time."""
+    display: ProgressDisplay | None = None
+
+    def show_progress(report: Progress) -> None:
+        nonlocal display
+        if display is None or (display.what, display.total) != (report.step, report.total):
+            stack.close()
+            display = stack.enter_context(progress(report.total, report.step, silent))
+        display.advance(report.done - display.done)
+
+    with ExitStack() as stack:
+        yield show_progress

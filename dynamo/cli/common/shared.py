@@ -14,45 +14,26 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
-from dynamo.core.base import reports
 
 if TYPE_CHECKING:
-    from dynamo.admin.transport import AdminTransport, Pin
-    from dynamo.cli.common.progress import Progress
-    from dynamo.client.api.blocking import Bucket, Client
-    from dynamo.client.errors import ConnectionFailed
-    from dynamo.client.options import Options
-    from dynamo.client.protocol.other_rings import RingId
-    from dynamo.core.base.messages import RingIs
-    from dynamo.net.addresses import Address
+    from contextlib import AbstractContextManager
 
-# The default timeout for node queries.
-ASK_S = 2.0
+    from dynamo.admin.progress import ProgressCallback
+    from dynamo.cli.common.progress import ProgressDisplay
+    from dynamo.client.api.blocking import Bucket
+
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-
-
-class Ring(NamedTuple):
-    """One node's view of the ring. `owners[partition]` is a partition's preference list."""
-
-    cluster: str
-    version: int
-    n: int
-    partitions: int
-    r: int
-    w: int
-    nodes: dict[str, Address]
-    owners: list[tuple[str, ...]]
 
 
 class Shell:
@@ -60,16 +41,16 @@ class Shell:
 
     def __init__(self, as_json: bool, url: str | None, timeout: float | None) -> None:
         self.json = as_json
-        self.url = url
+        self.connection: AdminConnection = _DiscoveringConnection(self, url, timeout)
         self.timeout = timeout
         self.command = ""  # as typed behind `dynamo`
         self.bucket_name: str | None = None  # from --bucket
         self.group: str | bytes | None = None  # from --group
-        self._open = ExitStack()
-        self._known: dict[str, Address] = {}  # members, as the ring was last seen
-        self._admin: AdminTransport | None = None
-        self._pin: Pin | None = None
-        self._ring_id: RingId | None = None  # the first ring that responded
+
+    @property
+    def url(self) -> str | None:
+        """The URL of the ring: as given, or as discovered."""
+        return self.connection.url
 
     def __enter__(self) -> Self:
         return self
@@ -80,7 +61,7 @@ class Shell:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._open.close()
+        self.connection.close()
 
     # --- output -------------------------------------------------------------------------------
 
@@ -96,10 +77,10 @@ class Shell:
         else:
             show.draw(what)
 
-    def tell(self, told: Mapping[str, Any], text: str, then: str) -> None:
+    def print_result(self, result: Mapping[str, Any], text: str, then: str) -> None:
         """Print a result as JSON, or as text followed by a suggested next command."""
         if self.json:
-            self.emit(told)
+            self.emit(result)
             return
         self.print(show.text(text))
         if then:
@@ -120,113 +101,35 @@ class Shell:
         if self.json:
             print(show.json_line(error_json(error) | more, sys.stderr), file=sys.stderr)
 
-    def progress(self, total: int | None, what: str) -> Progress:
+    def progress(self, total: int | None, what: str) -> ProgressDisplay:
         """Return a progress context manager, silent with --json. `total` is None if unknown."""
         from dynamo.cli.common.progress import progress
 
         return progress(total, what, silent=self.json)
 
+    def progress_callback(self) -> AbstractContextManager[ProgressCallback]:
+        """Return a context manager for the `progress` argument of an admin operation."""
+        from dynamo.cli.common.progress import progress_callback
+
+        return progress_callback(silent=self.json)
+
     # --- the ring -----------------------------------------------------------------------------
-
-    def options(self, **options: Any) -> Options:
-        """Resolve and validate the connection options."""
-        from dynamo.client.options import resolve
-
-        return resolve(self.url, os.environ, options)
 
     def bucket(self, name: str | None, **options: Any) -> Bucket[Any]:
         """The bucket of that name, or the URL's, on a new client. With --group, that group."""
-        kv = self.client(**options)
+        kv = self.connection.client(**options)
         bucket = kv.bucket(name) if name is not None else kv
         return bucket if self.group is None else bucket.group(self.group)
 
-    def client(self, **options: Any) -> Client:
-        """A client of the ring, closed when the command ends. It never switches rings."""
-        from dynamo.client.api.blocking import connect
 
-        self._locate()
-        options.setdefault("timeout", self.timeout)
-        client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
-        if self._ring_id is not None:
-            client._core.engine.ring_id = self._ring_id
-        return client
+class _DiscoveringConnection(AdminConnection):
+    """A connection that looks for a ring on this machine if no URL was given (see `nearby`)."""
 
-    @property
-    def admin(self) -> AdminTransport:
-        """The client for administrative requests to individual nodes."""
-        if self._admin is None:
-            from dynamo.admin.transport import AdminTransport, Pin
-            from dynamo.client.drivers.sockets import read_key
-
-            self._admin = AdminTransport(read_key(self.options().key))
-            self._admin.pin = self._pin = Pin(_wrong_ring)
-        return self._admin
-
-    @property
-    def ask_s(self) -> float:
-        """The timeout for node queries, in seconds."""
-        return self.timeout if self.timeout is not None else ASK_S
-
-    def ring(self) -> Ring:
-        """Fetch the ring from the first seed that responds.
-
-        The result is not cached, because nodes may be replaced while a command waits.
-        """
-        from dynamo.client.calls.converged import unpack_owners
-        from dynamo.client.protocol.other_rings import RingId
-        from dynamo.net.addresses import Address
-
-        seeds = self.seeds()
-        answers = self.admin.ring(seeds, self.ask_s) or self.admin.ring(self._known, self.ask_s)
-        if not answers and self._ring_id is None and self._locate(silent=True):
-            answers = self.admin.ring(self.seeds(), self.ask_s)
-        if not answers:
-            raise self.unreachable(seeds)
-        ring = next(iter(answers.values()))
-        if self._pin is not None and self._pin.tag:
-            self._ring_id = RingId(ring.cluster, self._pin.tag)
-        if not _is_complete(ring):
-            ring = self._complete_ring(seeds | self._known)
-        nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
-        shares = unpack_owners(ring.owners, list(nodes))
-        nodes = {name: nodes[name] for name in sorted(nodes, key=show.rank)}
-        return Ring(
-            ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w, nodes, shares
-        )
-
-    def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
-        """Ask all these nodes, because the first to respond has not received the ring yet."""
-        from dynamo.client.errors import ConnectionFailed
-        from dynamo.core.base import reports
-
-        views = self.admin.status(nodes, reports.MEMBERS, self.ask_s)
-        for name in views:
-            ring: RingIs | None = self.admin.ring({name: nodes[name]}, self.ask_s).get(name)
-            if ring is not None and _is_complete(ring):
-                return ring
-        reasons = {name: view["closed"] for name, view in views.items()}
-        raise ConnectionFailed(
-            f"no ring is available yet: {'; '.join(reasons.values()) or 'the nodes are starting'}",
-            reasons,
-            hint="Check the nodes' logs and seeds",
-        )
-
-    def seeds(self) -> dict[str, Address]:
-        """The nodes that the URL names, each by its address."""
-        from dynamo.net.addresses import Address
-
-        self._locate()
-        found = {}
-        for seed in self.options().seeds:
-            host, _, port = seed.rpartition(":")
-            found[seed] = Address(host, int(port))
-        return found
+    def __init__(self, shell: Shell, url: str | None, timeout: float | None) -> None:
+        super().__init__(url, timeout)
+        self._shell = shell
 
     def _locate(self, silent: bool = False) -> bool:
-        """Look for a local ring if no URL was given (see `nearby`); return whether one was found.
-
-        `silent` means that the default port is open but did not respond.
-        """
         if self.url is not None or os.environ.get("DYNAMO_URL"):
             return False
         from dynamo.cli.common import nearby
@@ -234,55 +137,18 @@ class Shell:
         if not silent and not nearby.is_free(nearby.PORT):
             return False
         # A script does not read which ring was guessed, so it gets none.
-        found = nearby.find(self.admin, self.options().key, "" if self.json else self.command)
+        command = "" if self._shell.json else self._shell.command
+        found = nearby.find(self.transport, self.options().key, command)
         if found is None:
             return False
         ring, why = found
         self.url = ring.url
-        self.say(
+        self._shell.say(
             f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
             f"{ring.place}.\n"
             f"To select this ring: export DYNAMO_URL={ring.url}"
         )
         return True
-
-    def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
-        """Build the error to raise when none of these nodes responded."""
-        from dynamo.client.errors import ConnectionFailed
-
-        silent = f"no response within {self.ask_s:g} s"
-        return ConnectionFailed(
-            f"no node reachable at {', '.join(names)} ({silent})",
-            dict.fromkeys(names, silent),
-            hint="Start a node with `dynamo node start`, or specify another address with --url "
-            "or DYNAMO_URL. If the ring requires authentication, set DYNAMO_KEY to your access "
-            "key file",
-        )
-
-    def nodes(self) -> dict[str, Address]:
-        """All members, as any node of the URL knows them."""
-        return self.ring().nodes
-
-    def ask(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
-        """STATUS of all members at once; those that did not answer in time are left out."""
-        return self.admin.status(self.nodes(), what, self.ask_s)
-
-
-def _wrong_ring(addresses: str) -> Exception:
-    from dynamo.client.errors import WrongRing
-
-    return WrongRing(
-        f"another ring responds at {addresses}: the ring may have been recreated since this "
-        "command started",
-        hint="Check the addresses. To use the other ring, run the command again",
-    )
-
-
-def _is_complete(ring: RingIs) -> bool:
-    """Whether every partition has replicas."""
-    from dynamo.client.calls.converged import unpack_owners
-
-    return all(unpack_owners(ring.owners, [name for name, *_ in ring.members]))
 
 
 def error_json(error: Exception) -> dict[str, Any]:
@@ -304,6 +170,27 @@ def sentence(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return suggest.in_error(str(error))
+
+
+def repeat_command(**changes: object) -> str:
+    """Return the running command with all its arguments and options, apart from `changes`."""
+    context = click.get_current_context()
+    arguments, options = [], dict(changes)
+    for parameter in context.command.params:
+        given = context.params.get(parameter.name or "")
+        if isinstance(parameter.type, show.KeyText) and given is not None:
+            # The name of a group is not a sort key.
+            text = (
+                functools.partial(suggest.argument, grouped=False)
+                if parameter.name == "key_group"
+                else suggest.key
+            )
+            given = tuple(map(text, given)) if isinstance(given, tuple) else text(given)
+        if isinstance(parameter, click.Argument):
+            arguments.append(given)
+        elif parameter.name != "url":
+            options.setdefault(parameter.opts[-1].lstrip("-").replace("-", "_"), given)
+    return suggest.command(context.command_path.partition(" ")[2], *arguments, **options)
 
 
 # --- options ----------------------------------------------------------------------------------

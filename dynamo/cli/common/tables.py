@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from dynamo.cli.common import show
+from dynamo.client.formatting import escaped
 
 GAP = 2
 # Longer words, such as a value without any space, may be cut anywhere.
@@ -43,9 +44,7 @@ class _Column:
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], spare: Sequence[str]) -> Table:
     """See `show.table`."""
-    cells = [
-        [x if isinstance(x, Text) else Text(show.escaped(str(x))) for x in row] for row in rows
-    ]
+    cells = [[x if isinstance(x, Text) else Text(escaped(str(x))) for x in row] for row in rows]
     made = [_Column(name, [row[at] for row in cells]) for at, name in enumerate(columns)]
     for name in spare:
         if sum(column.least + GAP for column in made) - GAP <= show.columns():

@@ -12,6 +12,7 @@ from dynamo.admin.health.verdict import ask, further
 from dynamo.admin.survey import Survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import plural
 from dynamo.core.base import reports
 
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
@@ -48,15 +49,17 @@ def doctor(shell: Shell) -> int:
 
 def all_facts(shell: Shell) -> Facts:
     """Collect the input of every check."""
-    facts = ask(shell)
+    facts = ask(shell.connection)
     found = facts.found
     # In parallel, so that a node that fails after the survey costs one timeout rather than five.
     with ThreadPoolExecutor(max(1, SOCKETS_MAX // len(found.ring.nodes))) as pool:
-        metrics = pool.submit(further, shell, found, reports.METRICS)
-        hints = pool.submit(further, shell, found, reports.HINTS)
-        transfers = pool.submit(further, shell, found, reports.TRANSFERS)
+        metrics = pool.submit(further, shell.connection, found, reports.METRICS)
+        hints = pool.submit(further, shell.connection, found, reports.HINTS)
+        transfers = pool.submit(further, shell.connection, found, reports.TRANSFERS)
         groups = pool.submit(_large_groups, shell, found)
-        repair = pool.submit(lambda: facts.repair or further(shell, found, reports.REPAIR))
+        repair = pool.submit(
+            lambda: facts.repair or further(shell.connection, found, reports.REPAIR)
+        )
     return facts._replace(
         metrics=metrics.result(),
         repair=repair.result(),
@@ -70,10 +73,10 @@ def _large_groups(shell: Shell, found: Survey) -> dict[str, reports.LargeGroups]
     """Ask for oversized groups, with their names if the access key may read data."""
     from dynamo.admin.transport import Denied
 
-    replies = further(shell, found, reports.LARGE_GROUPS)
+    replies = further(shell.connection, found, reports.LARGE_GROUPS)
     if any(reply["groups"] for reply in replies.values()):
         with suppress(Denied):
-            return further(shell, found, reports.LARGE_GROUPS_NAMED) or replies
+            return further(shell.connection, found, reports.LARGE_GROUPS_NAMED) or replies
     return replies
 
 
@@ -96,7 +99,7 @@ def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
     shell.print()
     count = sum(not finding.passes for each in found.values() for finding in each)
     nodes = facts.found.ring.nodes
-    text = f"{show.plural(count, 'finding')}." if count else "No problems found."
+    text = f"{plural(count, 'finding')}." if count else "No problems found."
     if facts.found.silent:
         answered = len(facts.found.answers)
         text += f" {answered} of {len(nodes)} nodes responded; the others were not checked."

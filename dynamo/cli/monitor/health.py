@@ -11,6 +11,7 @@ from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.monitor.status import as_json, print_verdict
+from dynamo.client.formatting import escaped
 
 POLL_S, WATCH_S = 0.25, 1.0
 SAY_EVERY_S = 5.0
@@ -51,7 +52,7 @@ def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
         last = time.monotonic() + POLL_S >= deadline
         judged = None
         try:
-            facts = ask(shell)
+            facts = ask(shell.connection)
             judged = verdict(facts)
             if judged.level == HEALTHY or last:
                 return facts, judged
@@ -60,7 +61,7 @@ def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
                 raise
         now = _amiss(judged) if judged else "no node can be reached yet"
         if now != said and (not said or time.monotonic() - said_at > SAY_EVERY_S):
-            shell.say(f"waiting: {show.escaped(now)}")
+            shell.say(f"waiting: {escaped(now)}")
             said, said_at = now, time.monotonic()
         time.sleep(POLL_S)
 
@@ -77,7 +78,7 @@ def _watch(shell: Shell) -> None:
     while True:
         judged = None
         try:
-            judged = verdict(ask(shell))
+            judged = verdict(ask(shell.connection))
             now = f"{judged.level.upper()}: {'; '.join([judged.sentence, *judged.problems])}"
         except ConnectionError as error:
             now = f"UNREACHABLE: {error}"

@@ -9,14 +9,16 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.admin.health.findings import Facts, Finding
 from dynamo.admin.health.link_checks import LOST, SLOW_MS, TIMES, UNANSWERED_MIN, speed, way
 from dynamo.admin.health.node_checks import links as cuts
 from dynamo.admin.health.node_checks import who
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey, survey
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import join_words
 
 NODES_MAX = 20  # larger rings show only the outliers
 NAME_CHARS = 24
@@ -47,10 +49,10 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     both nodes, so compare it with the others: a slow column indicates a slow node, and a slow pair
     a slow link. `dynamo doctor` reports both and suggests fixes.
     """
-    found = survey(shell)
+    found = survey(shell.connection)
     if unknown := [name for name in nodes if name not in found.ring.nodes]:
-        there = show.listed(found.ring.nodes)
-        raise exits.Refused(f"there is no member {unknown[0]!r}; members: {there}")
+        there = join_words(found.ring.nodes)
+        raise Refused(f"there is no member {unknown[0]!r}; members: {there}")
     facts = Facts(found, Membership({}, None, []))
     wrong = [*cuts(facts), *speed(facts)]
     if shell.json:

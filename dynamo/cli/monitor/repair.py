@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.survey import (
     ACCEPT,
     Answers,
@@ -20,11 +21,20 @@ from dynamo.admin.survey import (
 )
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, Shell, command
+from dynamo.client.formatting import (
+    duration_text,
+    entry_json,
+    entry_text,
+    escaped,
+    join_words,
+    plural,
+    size_text,
+)
 from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.core.base import groups, reports
 
 if TYPE_CHECKING:
-    from dynamo.cli.common.progress import Progress
+    from dynamo.cli.common.progress import ProgressDisplay
 
 WAIT_S = 600.0
 POLL_S, NUDGE_S = 0.2, 1.0
@@ -127,7 +137,7 @@ def repair(
         "--dry-run": dry_run,
     }
     _refuse_idle(verb, options)
-    found = survey(shell)
+    found = survey(shell.connection)
     if verb == "status":
         return _status(shell, found)
     chosen = _chosen(found, partition_ids, node)
@@ -150,17 +160,15 @@ def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
         return
     idle = [name for name, value in options.items() if value and name not in used]
     if idle:
-        raise click.UsageError(f"{show.listed(idle)} cannot be used with {beside}")
+        raise click.UsageError(f"{join_words(idle)} cannot be used with {beside}")
 
 
 def _chosen(found: Survey, partition_ids: range | None, node: str | None) -> list[int]:
     owners = found.ring.owners
     if node is not None and node not in found.ring.nodes:
-        raise exits.Refused(
-            f"there is no member {node!r}; members: {show.listed(found.ring.nodes)}"
-        )
+        raise Refused(f"there is no member {node!r}; members: {join_words(found.ring.nodes)}")
     if partition_ids is not None and partition_ids[-1] >= len(owners):
-        raise exits.Refused(
+        raise Refused(
             f"there is no partition {partition_ids[-1]}: "
             f"this ring has partitions 0..{len(owners) - 1}"
         )
@@ -176,7 +184,7 @@ def _chosen(found: Survey, partition_ids: range | None, node: str | None) -> lis
 
 def _roots(shell: Shell, found: Survey, partition_ids: list[int]) -> Roots:
     """Fetch the Merkle roots of these partitions from their replicas."""
-    answers = ask_those(shell, found, reports.ROOTS)
+    answers = ask_those(shell.connection, found, reports.ROOTS)
 
     def said(name: str, partition: int) -> str | None:
         answer = answers.get(name)
@@ -205,7 +213,7 @@ def _dry_run(shell: Shell, found: Survey, partition_ids: list[int]) -> int:
         shell.print(
             show.text(
                 (
-                    f"{show.plural(len(differing), 'partition differs', 'partitions differ')}",
+                    f"{plural(len(differing), 'partition differs', 'partitions differ')}",
                     "bold yellow",
                 ),
                 f" out of {len(partition_ids):,}: {_named(found, differing)}.",
@@ -233,15 +241,15 @@ def _repair(
     before = _brought(found.answers)
     if read:  # scrub first, so that anti-entropy repairs what it finds
         _read_all(shell, found)
-    ask_those(shell, found, reports.EXCHANGE)
+    ask_those(shell.connection, found, reports.EXCHANGE)
     left: list[int] = []
     if bucket is not None:
-        shell.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
+        shell.connection.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
     else:
         with shell.progress(len(partition_ids), "partitions") as progress:
             left = _await_equal(shell, found, partition_ids, progress)
     after = _await_ready(shell)
-    lost, gone = lost_keys(ask_those(shell, after, reports.REPAIR)), _all_gone(after)
+    lost, gone = lost_keys(ask_those(shell.connection, after, reports.REPAIR)), _all_gone(after)
     told = {
         "arcs": len(partition_ids),
         "differing": [partition for partition in left if not _misses(found, partition)],
@@ -263,18 +271,18 @@ def _repair(
 
 def _tell(shell: Shell, found: Survey, told: dict[str, Any], bucket: str | None) -> None:
     equal = told["arcs"] - len(told["differing"]) - len(told["unknown"])
-    what = show.plural(equal, "partition is", "partitions are")
+    what = plural(equal, "partition is", "partitions are")
     if bucket is not None:
-        what = f"Bucket {show.escaped(bucket)} is"
-    rows = show.plural(told["rows_brought"], "row was", "rows were")
+        what = f"Bucket {escaped(bucket)} is"
+    rows = plural(told["rows_brought"], "row was", "rows were")
     shell.print(
-        f"{what} in sync on all replicas; {rows} transferred in {show.span(told['took_s'])}."
+        f"{what} in sync on all replicas; {rows} transferred in {duration_text(told['took_s'])}."
     )
     if differing := told["differing"]:
         shell.print(show.text(("DIFFERENT", "bold yellow"), f": {_named(found, differing)}."))
     if unknown := told["unknown"]:
-        subject = show.plural(len(unknown), "partition has a replica", "partitions have a replica")
-        why = f": {subject} that is not responding ({show.listed(found.silent)})."
+        subject = plural(len(unknown), "partition has a replica", "partitions have a replica")
+        why = f": {subject} that is not responding ({join_words(found.silent)})."
         shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
 
 
@@ -285,11 +293,11 @@ def _misses(found: Survey, partition: int) -> bool:
 
 def _await_ready(shell: Shell) -> Survey:
     """Survey the nodes once they have synced. Data still missing then has no replica."""
-    found = survey(shell)
+    found = survey(shell.connection)
 
     def look() -> bool:
         nonlocal found
-        found = survey(shell)
+        found = survey(shell.connection)
         return all(answer["ready"] for answer in found.answers.values())
 
     _until(READY_S, look)
@@ -313,7 +321,7 @@ def _until(seconds: float, look: Callable[[], bool]) -> bool:
 
 
 def _await_equal(
-    shell: Shell, found: Survey, partition_ids: list[int], progress: Progress
+    shell: Shell, found: Survey, partition_ids: list[int], progress: ProgressDisplay
 ) -> list[int]:
     """Wait for the partitions to sync, and return those that did not."""
     left = list(partition_ids)
@@ -323,7 +331,7 @@ def _await_equal(
         nonlocal left, nudged
         if time.monotonic() - nudged >= NUDGE_S:
             nudged = time.monotonic()
-            ask_those(shell, found, reports.EXCHANGE)
+            ask_those(shell.connection, found, reports.EXCHANGE)
         now = _unequal(_roots(shell, found, left))
         progress.advance(len(left) - len(now))
         left = now
@@ -341,14 +349,14 @@ def _read_all(shell: Shell, found: Survey) -> None:
     with shell.progress(None, f"rows read, of about {total:,}") as progress:
 
         def look() -> bool:
-            answers = ask_those(shell, found, reports.REPAIR)
+            answers = ask_those(shell.connection, found, reports.REPAIR)
             done = sum(answer["scrub"]["read"] for answer in answers.values())
             progress.advance(max(0, done - before - progress.done))
             return not any(answer["scrub"]["hurried"] for answer in answers.values())
 
         before = sum(answer["stats"].get("rows_scrubbed", 0) for answer in found.answers.values())
         if not _until(shell.timeout or WAIT_S, look):
-            raise exits.Unfinished(
+            raise Unfinished(
                 "the scrub did not finish in time and continues in the background",
                 hint=f"See {suggest.command('repair status')}",
             )
@@ -366,7 +374,7 @@ def lost_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
 def _key_json(full: bytes) -> dict[str, Any]:
 
     bucket, key = groups.split(full).bucket, (shown_group(full), shown_key(full))
-    return {"bucket": bucket.decode(errors="replace"), **show.entry_json(*key)}
+    return {"bucket": bucket.decode(errors="replace"), **entry_json(*key)}
 
 
 def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
@@ -375,12 +383,12 @@ def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
 
     def named(full: bytes) -> str:
         bucket, key = groups.split(full).bucket, (shown_group(full), shown_key(full))
-        return f"{show.entry_text(*key)} in {show.escaped(bucket.decode(errors='replace'))}"
+        return f"{entry_text(*key)} in {escaped(bucket.decode(errors='replace'))}"
 
     some = "; ".join(named(full) for full in lost[:SHOWN_MAX])
     more = f"; and {len(lost) - SHOWN_MAX:,} more: see --json" if len(lost) > SHOWN_MAX else ""
     text = (
-        f": {show.plural(len(lost), 'key')} not intact on any responding replica: {some}{more}. "
+        f": {plural(len(lost), 'key')} not intact on any responding replica: {some}{more}. "
         "Reads of such a key fail until it is written again."
     )
     shell.print(show.text(("CORRUPT", "bold red"), text))
@@ -411,7 +419,7 @@ def _accept(shell: Shell, found: Survey) -> int:
         for name in done:
             shell.print(f"Accepted the loss of {keys_lost(gone[name])} on {name}.")
         if missing:
-            shell.print(f"Not confirmed by {show.listed(missing)}.")
+            shell.print(f"Not confirmed by {join_words(missing)}.")
     return exits.UNHEALTHY if missing else exits.OK
 
 
@@ -421,7 +429,9 @@ def _tell_nodes(
     """Send a repair command to `names`, or all responding nodes; return those that confirm."""
     done = []
     for name in found.answers if names is None else names:
-        answer = shell.admin.change(found.ring.nodes[name], "repair", what, shell.ask_s)
+        answer = shell.connection.transport.change(
+            found.ring.nodes[name], "repair", what, shell.connection.query_timeout
+        )
         if answer is not None and answer[0]:
             done.append(name)
     return done
@@ -436,15 +446,15 @@ def _turn(shell: Shell, found: Survey, verb: str) -> int:
     else:
         how = "paused" if verb == "pause" else "resumed"
         shell.print(
-            f"{show.listed(done)} {how} background repair. Restarting a node clears its pause."
+            f"{join_words(done)} {how} background repair. Restarting a node clears its pause."
         )
         if missing:
-            shell.print(f"Not confirmed by {show.listed(missing)}.")
+            shell.print(f"Not confirmed by {join_words(missing)}.")
     return exits.UNHEALTHY if missing else exits.OK
 
 
 def _status(shell: Shell, found: Survey) -> int:
-    replies = ask_those(shell, found, reports.REPAIR)
+    replies = ask_those(shell.connection, found, reports.REPAIR)
     lost, gone = lost_keys(replies), _all_gone(found)
     if shell.json:
         shell.emit(
@@ -475,12 +485,12 @@ def _row(name: str, report: reports.Repair | None, found: Survey) -> tuple[Any, 
     return (
         name,
         show.text((state, "yellow" if report["paused"] else "")),
-        f"{show.span(report['oldest_ms'] / 1000)} ago",
+        f"{duration_text(report['oldest_ms'] / 1000)} ago",
         f"{sum(keys_differed for _, _, _, keys_differed, _ in report['pairs']):,}",
         f"{report['pulled']:,}",
         f"{report['pushed']:,}",
-        show.size(report["bytes"]),
+        size_text(report["bytes"]),
         f"{scrub['rows']:,}{share}",
-        f"{show.span(scrub['ago_ms'] / 1000)} ago" if scrub["ago_ms"] >= 0 else "–",
+        f"{duration_text(scrub['ago_ms'] / 1000)} ago" if scrub["ago_ms"] >= 0 else "–",
         f"{scrub['found']:,}",
     )

@@ -8,11 +8,13 @@ from typing import Any
 
 import click
 
+from dynamo.admin.connection import Topology
 from dynamo.admin.membership import Membership, membership
 from dynamo.admin.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.common import show
-from dynamo.cli.common.shared import BUCKET, GROUP, Ring, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
+from dynamo.client.formatting import escaped
 from dynamo.core.base import groups
 from dynamo.core.base.sort_keys import SortKey
 
@@ -48,11 +50,11 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
         key = 0  # all keys of a group have the same replicas
     if key is not None and svg is not None:
         raise click.UsageError("--svg cannot be used with --key")
-    found = survey(shell)
+    found = survey(shell.connection)
     if key is not None:
         _show_key(shell, found, place(found.ring, full_key(shell, key, bucket)))
         return
-    known = membership(shell, found)
+    known = membership(shell.connection, found)
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
@@ -60,7 +62,7 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
     if shell.json:
         shell.emit(_as_json(found, known) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
-        shell.print(f"Wrote {show.escaped(str(svg))}")
+        shell.print(f"Wrote {escaped(str(svg))}")
     else:
         ringpicture.draw(shell, ringpicture.picture(found, known))
 
@@ -76,7 +78,7 @@ def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
 
     if shell.group is not None or not isinstance(key, str | bytes):
         return shell.bucket(bucket)._full(key)
-    name = bucket if bucket is not None else shell.options().bucket
+    name = bucket if bucket is not None else shell.connection.options().bucket
     try:
         raw = key.encode() if isinstance(key, str) else key
     except UnicodeEncodeError:
@@ -88,7 +90,7 @@ def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
     return join(bucket_name("bucket", name).encode(), raw)
 
 
-def place(ring: Ring, full: bytes) -> dict[str, Any]:
+def place(ring: Topology, full: bytes) -> dict[str, Any]:
     """Return a key's hash, partition, replicas, and fallback nodes in preference order."""
     import mmh3
 

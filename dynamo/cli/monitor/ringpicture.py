@@ -12,10 +12,12 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 from dynamo.admin import suggest
+from dynamo.admin.connection import Topology
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import STATE_STYLES, Survey
 from dynamo.cli.common import show
-from dynamo.cli.common.shared import Ring, Shell
+from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import plural
 
 SIGNS = "123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # Bright enough for black signs on them, and apart from each other also with red-green blindness.
@@ -46,7 +48,7 @@ class Share(NamedTuple):
 class Picture(NamedTuple):
     """The ring, its nodes, and cells that each represent `per_cell` partitions."""
 
-    ring: Ring
+    ring: Topology
     r: int
     w: int
     nodes: dict[str, Share]
@@ -96,7 +98,7 @@ def colour(at: int) -> str:
     return "#" + "".join(f"{round(one + (two - one) * part):02x}" for one, two in pairs)
 
 
-def fair_shares(ring: Ring, known: Membership) -> dict[str, Fraction]:
+def fair_shares(ring: Topology, known: Membership) -> dict[str, Fraction]:
     """Return each node's ideal share of all keys, given weights, zones and N."""
     from dynamo.core.cluster.planner import Quota
 
@@ -128,7 +130,7 @@ def _head(made: Picture) -> list[str | tuple[str, str]]:
     return [
         "Cluster ",
         (ring.cluster, "bold"),
-        f"   {show.plural(len(made.nodes), 'node')}   N={ring.n} R={made.r} W={made.w}   "
+        f"   {plural(len(made.nodes), 'node')}   N={ring.n} R={made.r} W={made.w}   "
         f"ring v{ring.version}   {ring.partitions:,} partitions",
     ]
 

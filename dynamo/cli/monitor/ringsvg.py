@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from html import escape
 from math import cos, pi, sin
 
-from dynamo.cli.common import show
 from dynamo.cli.monitor.ringpicture import Picture, Share
+from dynamo.client.formatting import plural
 
 MIDDLE, OUTER, INNER = 330.0, 262.0, 118.0
 WIDTH, HEIGHT_MIN, LEGEND_X, LEGEND_Y, LINE = 1_290, 660, 660, 150, 28
@@ -182,7 +182,7 @@ def _middle(made: Picture) -> Iterator[str]:
 def _legend(made: Picture) -> Iterator[str]:
     yield _text(LEGEND_X, 72, made.ring.cluster, "ink title")
     up = sum(node.state == "up" for node in made.nodes.values())
-    yield _text(LEGEND_X, 98, f"{show.plural(len(made.nodes), 'node')}, {up} up", "soft")
+    yield _text(LEGEND_X, 98, f"{plural(len(made.nodes), 'node')}, {up} up", "soft")
     zoned = any(node.zone for node in made.nodes.values())
     heads = [(_NODE, "NODE"), (_STATE, "STATE"), *([(_ZONE, "ZONE")] if zoned else [])]
     for x, title in heads:

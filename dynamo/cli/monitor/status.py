@@ -25,6 +25,14 @@ from dynamo.admin.survey import (
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import words
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import (
+    duration_text,
+    join_words,
+    natural_order,
+    plural,
+    sides_text,
+    size_text,
+)
 from dynamo.core.base import reports
 
 
@@ -40,7 +48,7 @@ def status(shell: Shell) -> None:
 
     Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
     """
-    facts = ask(shell)
+    facts = ask(shell.connection)
     found, known, judged = facts.found, facts.known, verdict(facts)
     if shell.json:
         shell.emit(as_json(found, known, judged))
@@ -66,7 +74,7 @@ def status(shell: Shell) -> None:
         shell.print()
     wide_open = [name for name, x in found.answers.items() if x.get("door") == "open"]
     if wide_open:
-        told = f"  No authentication on {show.listed(wide_open)} (--insecure)."
+        told = f"  No authentication on {join_words(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), told))
     print_verdict(shell, judged, judged.fix or _next_step(known))
 
@@ -126,7 +134,7 @@ def _print_head(shell: Shell, found: Survey, known: Membership) -> None:
         show.text(
             ("Cluster ", ""),
             (ring.cluster, "bold"),
-            f"   {show.plural(len(ring.nodes), 'node')}, {up} up   N={ring.n} R={found.r} "
+            f"   {plural(len(ring.nodes), 'node')}, {up} up   N={ring.n} R={found.r} "
             f"W={found.w}   ring v{ring.version}{agree}",
         )
     )
@@ -135,7 +143,7 @@ def _print_head(shell: Shell, found: Survey, known: Membership) -> None:
 
 def _print_twins(shell: Shell, found: Survey) -> None:
     """Warn if the URL points to a duplicate process rather than the real member."""
-    seeds = shell.seeds()
+    seeds = shell.connection.seeds()
     for twin in found.twins():
         if twin.address in seeds:
             told = f": it uses that name, but the ring's {twin.name} is at {twin.member}."
@@ -148,8 +156,8 @@ def _print_deleted(shell: Shell, found: Survey) -> None:
     """Report tombstones whose purge is blocked, and why."""
     keys, since_ms, kept = found.deleted()
     if keys and kept:
-        age = show.span(time.time() - since_ms / 1000)
-        what = show.plural(keys, "tombstone is", "tombstones are")
+        age = duration_text(time.time() - since_ms / 1000)
+        what = plural(keys, "tombstone is", "tombstones are")
         why = "; ".join(kept.values())
         shell.print(show.text(f"{what} waiting to be purged, the oldest for {age}: {why}."))
         shell.print()
@@ -163,7 +171,7 @@ def _agreement(found: Survey, known: Membership) -> str:
             return " (all agree)"
         if known.moving:  # views normally differ while partitions move
             return f" ({len(sides)} views)"
-        return f" (not all agree: {show.split(sides)})"
+        return f" (not all agree: {sides_text(sides)})"
     versions = {answer["ring"]["version"] for answer in found.answers.values()}
     return "" if len(versions) < 2 else f" (not all agree: {sorted(versions)})"
 
@@ -188,7 +196,7 @@ def _member(
     shown = state.upper() if state == "down" else state
     silent_s = found.silent_s(name)
     if state != "up" and silent_s is not None:
-        shown += f" {show.span(silent_s)}"
+        shown += f" {duration_text(silent_s)}"
     if answer is not None and state == "up" and not answer["ready"]:
         shown += ", syncing"
     if answer is not None and answer.get("draining"):
@@ -197,7 +205,7 @@ def _member(
         name,
         str(found.ring.nodes[name]),
         show.text((shown, STATE_STYLES[state]), *_wish_of(known, name)),
-        show.span(answer["up_ms"] / 1000) if answer and "up_ms" in answer else "–",
+        duration_text(answer["up_ms"] / 1000) if answer and "up_ms" in answer else "–",
         _keys(answer) if answer else "–",
         *(f"{100 * share:.1f} %" for share in shares),
         _held(answer) if answer else "–",
@@ -267,8 +275,8 @@ def hints(shell: Shell) -> None:
     A hint is a write stored for a replica that was unavailable. It is delivered when that replica
     returns, and removed once the replica has it on disk.
     """
-    found = survey(shell)
-    answers = ask_those(shell, found, reports.HINTS)
+    found = survey(shell.connection)
+    answers = ask_those(shell.connection, found, reports.HINTS)
     total = sum(hint["count"] for answer in answers.values() for hint in answer["hints"])
     if shell.json:
         shell.emit({"hints": total, "nodes": list(answers.values()), "silent": found.silent})
@@ -292,8 +300,8 @@ def _hint_rows(found: Survey, answers: dict[str, reports.Hints]) -> Any:
                 hint["home"],
                 show.text((state.upper() if state == "down" else state, STATE_STYLES[state])),
                 f"{hint['count']:,}",
-                show.size(hint["bytes"]),
-                show.span(time.time() - since / 1000) if since else "–",
+                size_text(hint["bytes"]),
+                duration_text(time.time() - since / 1000) if since else "–",
             )
 
 
@@ -305,11 +313,11 @@ def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) 
         text = "No pending hints: every write has reached all its replicas or is in flight."
     else:
         size = sum(hint["bytes"] for answer in answers.values() for hint in answer["hints"])
-        hint_targets = sorted(waiting, key=show.rank)
-        each = show.listed(
+        hint_targets = sorted(waiting, key=natural_order)
+        each = join_words(
             f"{waiting[hint_target]:,} for {hint_target}" for hint_target in hint_targets
         )
-        text = f"{show.plural(total, 'hint')} pending ({show.size(size)})"
+        text = f"{plural(total, 'hint')} pending ({size_text(size)})"
         text += f" for {hint_targets[0]}." if len(hint_targets) == 1 else f": {each}."
     created = sum(answer.get("created", 0) for answer in answers.values())
     delivered = sum(answer.get("delivered", 0) for answer in answers.values())
@@ -319,5 +327,5 @@ def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) 
     if rerouted := sum(answer.get("rerouted", 0) for answer in answers.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
     if found.silent:
-        text += f" Not counted: {show.listed(found.silent)}, which did not respond."
+        text += f" Not counted: {join_words(found.silent)}, which did not respond."
     return text

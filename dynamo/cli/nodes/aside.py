@@ -16,10 +16,12 @@ from typing import NamedTuple
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.admin.survey import Survey, survey
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import plural
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
 from dynamo.net.addresses import Address
@@ -57,7 +59,7 @@ def aside(shell: Shell, offer: bool, forget: bool, node: str) -> int:
     """
     if offer and forget:
         raise click.UsageError("--offer cannot be used with --forget")
-    found = survey(shell)
+    found = survey(shell.connection)
     holders = [one for one in _holders(shell, found) if node in ("", one.name)]
     if offer or forget:
         return _decide(shell, holders, "offer" if offer else "forget")
@@ -69,7 +71,9 @@ def _holders(shell: Shell, found: Survey) -> list[Holder]:
     holders = {
         address: Holder(name, _at(address), True) for name, (_, address) in found.set_aside.items()
     }
-    for address, answer in shell.admin.status(shell.seeds(), reports.STATUS, shell.ask_s).items():
+    for address, answer in shell.connection.transport.status(
+        shell.connection.seeds(), reports.STATUS, shell.connection.query_timeout
+    ).items():
         if answer.get("set_aside") and not answer.get("duplicate_of"):
             holders.setdefault(address, Holder(answer["node"], _at(address), True))
     for address, answer in found.others.items():
@@ -103,8 +107,8 @@ def _print(shell: Shell, holders: list[Holder], partitions: int) -> int:
     if not keys and not deletes:
         shell.say("No keys are set aside.")
         return exits.ABSENT
-    also = f"; skipped the tombstones of {show.plural(deletes, 'key')}" if deletes else ""
-    shell.say(f"{show.plural(keys, 'key')}{also}.")
+    also = f"; skipped the tombstones of {plural(deletes, 'key')}" if deletes else ""
+    shell.say(f"{plural(keys, 'key')}{also}.")
     return exits.OK
 
 
@@ -114,10 +118,14 @@ def _rows(
     """Storage key and row, in the order of the ring."""
     name, after, more = holder.name, "", True
     while more:
-        asked = shell.admin.status({name: holder.address}, reports.ASIDE.about(after), shell.ask_s)
+        asked = shell.connection.transport.status(
+            {name: holder.address}, reports.ASIDE.about(after), shell.connection.query_timeout
+        )
         answer = asked.get(name)
         if answer is None or "rows" not in answer:
-            raise exits.Refused(f"{name} did not respond within {shell.ask_s:g} s: try again")
+            raise Refused(
+                f"{name} did not respond within {shell.connection.query_timeout:g} s: try again"
+            )
         for row in answer["rows"]:
             yield storage_key(bytes.fromhex(row["key"]), partitions), row
         after = answer["next"]
@@ -150,7 +158,7 @@ def _decide(shell: Shell, holders: list[Holder], what: str) -> int:
     elif done:
         how = "queued for handoff to the ring" if what == "offer" else "purged"
         for name, keys in done.items():
-            shell.print(f"{name}: {show.plural(keys, 'key')} {how}.")
+            shell.print(f"{name}: {plural(keys, 'key')} {how}.")
     else:
         shell.say("No keys are set aside.")
     return exits.OK if done else exits.ABSENT

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.admin.survey import survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.nodes.node import CONFIG
+from dynamo.client.formatting import duration_text, join_words, plural, size_text
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
@@ -46,10 +48,10 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
-    found = survey(shell)
+    found = survey(shell.connection)
     nodes = found.ring.nodes
     if node is not None and node not in nodes:
-        raise exits.Refused(f"there is no member {node!r}; members: {show.listed(nodes)}")
+        raise Refused(f"there is no member {node!r}; members: {join_words(nodes)}")
     wanted = [node] if node is not None else list(nodes)
     into = directory.absolute()
     notes: list[reports.Backup] = []
@@ -59,7 +61,7 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
             why = "no response"
             if name in found.answers:
                 wait_s = shell.timeout or NODE_S
-                note, why = shell.admin.backup(nodes[name], str(into), wait_s)
+                note, why = shell.connection.transport.backup(nodes[name], str(into), wait_s)
                 notes += [note] if note else []
             if why:
                 missing[name] = why
@@ -77,8 +79,8 @@ def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[s
             (
                 note["node"],
                 f"{note['keys']:,}",
-                show.size(note["bytes"]),
-                show.span(note["took_ms"] / 1000),
+                size_text(note["bytes"]),
+                duration_text(note["took_ms"] / 1000),
                 note["path"],
             )
             for note in notes
@@ -94,7 +96,7 @@ def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[s
         )
         shell.print(show.text(("INCOMPLETE", "bold yellow"), rest))
         return
-    count = show.plural(len(notes), "node")
+    count = plural(len(notes), "node")
     shell.print(f"{count} backed up. Each backup is on its node's machine.")
     shell.say(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
 
@@ -134,13 +136,13 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
                 advance = progress.advance
                 aside = backups.restore(backup, settings.data_dir, secret, advance, settle)
     except backups.BackupError as error:
-        raise exits.Refused(str(error)) from None
+        raise Refused(str(error)) from None
     if shell.json:
         kept = str(aside) if aside else None
         about = {"data_dir": str(settings.data_dir), "kept": kept, "dry_run": dry_run}
         shell.emit({**note, **about, "own_ring": settle is not None})
         return exits.OK
-    age = show.span(max(0.0, time.time() - note["wall_ms"] / 1000))
+    age = duration_text(max(0.0, time.time() - note["wall_ms"] / 1000))
     would = "would hold" if dry_run else "holds"
     shell.print(
         f"{settings.data_dir} {would} the {note['keys']:,} keys that {settings.name} had {age} ago."
@@ -168,7 +170,7 @@ def _check_stopped(settings: Settings, config: Path) -> None:
     # Check for the process, because a secured node ignores unauthenticated queries.
     pid = process_of(settings)
     if pid is not None:
-        raise exits.Refused(
+        raise Refused(
             f"{settings.name} is running (process {pid}): stop it before restoring its data",
             then=suggest.command("node stop", c=config),
         )

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import DynamoError
+from dynamo.client.formatting import duration_text, join_words, size_text
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 
@@ -16,9 +18,9 @@ ATTEMPTS = 3
 
 def compact(shell: Shell, names: tuple[str, ...]) -> int:
     """Compact the named nodes, or all of them, and return the exit code."""
-    nodes = shell.nodes()
+    nodes = shell.connection.nodes()
     if unknown := [name for name in names if name not in nodes]:
-        raise exits.Refused(f"there is no member {unknown[0]!r}; members: {show.listed(nodes)}")
+        raise Refused(f"there is no member {unknown[0]!r}; members: {join_words(nodes)}")
     compacted, failed = {}, {}
     for name in names or nodes:
         try:
@@ -33,7 +35,7 @@ def compact(shell: Shell, names: tuple[str, ...]) -> int:
         if before is None or after is None:
             shell.print(f"{name}: nothing to compact, because its data is in memory")
         else:
-            shell.print(f"{name}: compacted from {show.size(before)} to {show.size(after)}")
+            shell.print(f"{name}: compacted from {size_text(before)} to {size_text(after)}")
     if shell.json:
         shell.emit({"nodes": compacted, "failed": failed})
     return exits.FAILED if failed else exits.OK
@@ -44,7 +46,9 @@ def _compact(shell: Shell, name: str, address: Address) -> tuple[int | None, int
 
     def ask(query: reports.Query[reports.Compaction]) -> reports.Compaction:
         for _ in range(ATTEMPTS):
-            answers = shell.admin.status({name: address}, query, shell.ask_s)
+            answers = shell.connection.transport.status(
+                {name: address}, query, shell.connection.query_timeout
+            )
             if answers.get(name):
                 return answers[name]
             if answers:
@@ -57,8 +61,8 @@ def _compact(shell: Shell, name: str, address: Address) -> tuple[int | None, int
         time.sleep(POLL_S)
         state = ask(reports.COMPACTION)
         if (now := time.monotonic()) - said >= SAY_EVERY_S:
-            said, size = now, show.size(state["disk_bytes"] or 0)
-            shell.say(f"  {name}: compacting for {show.span(now - began)}, {size} on disk")
+            said, size = now, size_text(state["disk_bytes"] or 0)
+            shell.say(f"  {name}: compacting for {duration_text(now - began)}, {size} on disk")
     if first["running"] and state["finished"] <= first["finished"]:
         raise DynamoError("the node restarted")
     if state["error"]:

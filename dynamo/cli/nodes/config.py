@@ -12,6 +12,7 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command, error_json, group
 from dynamo.cli.nodes.node import CONFIG
+from dynamo.client.formatting import join_words, plural
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -194,14 +195,14 @@ def _print_checked(
     if settings is None:
         shell.print(show.text(("error", "bold red"), f"  {_source(path)}: {error}"))
         return
-    node = f"{settings.name}, one of {show.plural(len(settings.members), 'member')}"
+    node = f"{settings.name}, one of {plural(len(settings.members), 'member')}"
     if len(settings.members) == 1:
         node = f"{settings.name}, the only member"
     secret = "" if settings.cluster.secret else "; the secret is generated on first start"
     if not settings.members:
-        node = f"{settings.name}, with seeds {show.listed(settings.seeds)}, a joining node"
+        node = f"{settings.name}, with seeds {join_words(settings.seeds)}, a joining node"
         if settings.name in settings.founders:
-            node = f"{settings.name}, one of {show.plural(len(settings.founders), 'founder')}"
+            node = f"{settings.name}, one of {plural(len(settings.founders), 'founder')}"
         secret = "" if settings.cluster.secret else "; it cannot start without the ring's secret"
     shell.print(
         show.text(

@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
+from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.initial_keys import SECRET, found_keys, join_keys, key_line
+from dynamo.client.formatting import join_words
 from dynamo.server.initial_keys import FIRST_ADMIN
 from dynamo.textfile import EncodingError, read_text
 
@@ -262,7 +264,7 @@ def _tell_joiners(shell: Shell, files: dict[Path, Place], keys: bool) -> None:
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "next": commands})
         return
-    shell.print(f"Wrote {show.listed(str(file) for file in files)}.")
+    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
     shell.print("\nNext, with the ring running:")
     for line in commands:
         shell.print(f"  {line}")
@@ -275,8 +277,8 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
     there = [str(file) for file in files if file.exists()]
     if there and not force:
         verb = "exists" if len(there) == 1 else "exist"
-        raise exits.Refused(
-            f"{show.listed(there)} already {verb} and may belong to a node with data",
+        raise Refused(
+            f"{join_words(there)} already {verb} and may belong to a node with data",
             hint="Choose another directory, or overwrite with --force",
         )
 
@@ -300,16 +302,16 @@ def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -
     clients = [member["client"] for member in files.values()]
     commands = [*_starts(files)]
     if keys:
-        commands.append(f"export DYNAMO_KEY={show.shell_word(str(directory / ADMIN_FILE))}")
+        commands.append(f"export DYNAMO_KEY={shell_word(str(directory / ADMIN_FILE))}")
     # Without a URL commands ask the first node alone, and look for others once it is down.
     url = f"dynamo://{','.join(clients)}"
     if clients != [f"{HOST}:{DEFAULT_PORT}"] or "DYNAMO_URL" in os.environ:
-        commands.append(f"export DYNAMO_URL={show.shell_word(url)}")
+        commands.append(f"export DYNAMO_URL={shell_word(url)}")
     commands += ["dynamo health --wait 30s", "dynamo put greeting hello", "dynamo explain greeting"]
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "url": url, "next": commands})
         return
-    shell.print(f"Wrote {show.listed(str(file) for file in files)}.")
+    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
     if keys:
         shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
     shell.print("\nNext:")
@@ -325,12 +327,12 @@ def _starts(files: dict[Path, Place]) -> Iterator[str]:
             names = [file, file.with_suffix(".key"), file.with_name(SECRET)]
             if file.stem != member["name"]:
                 names[1] = file.with_name(f"{member['name']}.key")
-            listed = " ".join(show.shell_word(str(name)) for name in names)
+            listed = " ".join(shell_word(str(name)) for name in names)
             yield f"scp -p {listed} {host}:"
             yield f"ssh {host} 'nohup dynamo node start -c {file.name} > /dev/null 2> node.log &'"
             continue
         start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
-        log = show.shell_word(str(file.with_suffix(".log")))
+        log = shell_word(str(file.with_suffix(".log")))
         yield f"{start} 2> {log} &"
 
 
@@ -342,6 +344,6 @@ def _warn_of_ports(shell: Shell, members: list[Place]) -> None:
         several = len(taken) > 1
         shell.say(
             "\n"
-            f"Already in use: port{'s' if several else ''} {show.listed(map(str, taken))}. If "
+            f"Already in use: port{'s' if several else ''} {join_words(map(str, taken))}. If "
             "another ring is running, choose different ports with --client-port and --peer-port."
         )

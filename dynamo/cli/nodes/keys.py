@@ -7,10 +7,12 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
+from dynamo.cli.common import show
 from dynamo.cli.common.changing import change, contact
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.drivers.sockets import read_key
+from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
 from dynamo.net.key_files import ClientKey
 
@@ -55,7 +57,7 @@ def init(shell: Shell, directory: Path) -> None:
     if shell.json:
         shell.emit({"files": made})
     elif made:
-        shell.print(f"Wrote {show.listed(made)}.")
+        shell.print(f"Wrote {join_words(made)}.")
         shell.print("Mount them at /run/secrets on every node. admin.key grants full access.")
     else:
         shell.print(f"{directory} already has the secrets: nothing was changed.")
@@ -110,7 +112,7 @@ def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> No
     write_key(path, name, pair, server)
     try:
         told = change(shell, at, reports.CHANGE_KEY, {"name": name, "public": pair.public, **body})
-    except exits.Refused:
+    except Refused:
         path.unlink()
         raise
     if shell.json:
@@ -123,9 +125,9 @@ def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> No
 
 
 def _own(shell: Shell) -> ClientKey:
-    key = read_key(shell.options().key)
+    key = read_key(shell.connection.options().key)
     if key is None:
-        raise exits.Refused(
+        raise Refused(
             "managing access keys requires an admin key: set DYNAMO_KEY to its file, or add "
             "?key=FILE to the URL. A ring created with authentication has an admin.key",
             then="dynamo config init DIR --secure",
@@ -149,7 +151,7 @@ def admit(shell: Shell, file: Path) -> None:
     if shell.json:
         shell.emit(told)
     else:
-        shell.print(f"{show.escaped(name)} is now authorized to connect to the ring.")
+        shell.print(f"{escaped(name)} is now authorized to connect to the ring.")
 
 
 # --- list -----------------------------------------------------------------------------------------
@@ -159,7 +161,9 @@ def admit(shell: Shell, file: Path) -> None:
 def list_(shell: Shell) -> None:
     """List access keys and their permissions, including revoked keys."""
     at = contact(shell)
-    found = shell.admin.status({at.name: at.address}, reports.ACCESS_KEYS, shell.ask_s).get(at.name)
+    found = shell.connection.transport.status(
+        {at.name: at.address}, reports.ACCESS_KEYS, shell.connection.query_timeout
+    ).get(at.name)
     held = found["keys"] if found else []
     if shell.json:
         shell.emit({"keys": held})
@@ -167,7 +171,7 @@ def list_(shell: Shell) -> None:
     if not held:
         shell.print("No access keys: any client that can reach a node has full access.")
         return
-    rows = [(show.escaped(x["name"]), _standing(x), _allowed(x["allow"])) for x in held]
+    rows = [(escaped(x["name"]), _standing(x), _allowed(x["allow"])) for x in held]
     shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
 
 
@@ -181,7 +185,7 @@ def _standing(key: reports.AccessKey) -> Any:
 
 def _allowed(allow: list[list[str]]) -> str:
     """Format grants in --allow syntax, such as "read, write:carts:2026-"."""
-    return ", ".join(show.escaped(":".join(part for part in grant if part)) for grant in allow)
+    return ", ".join(escaped(":".join(part for part in grant if part)) for grant in allow)
 
 
 # --- rotate, revoke -------------------------------------------------------------------------------
@@ -231,7 +235,7 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
         shell.emit(told)
     else:
         what = "The old key" if old else "The key"
-        shell.print(f"{what} of {show.escaped(name)} has been revoked.")
+        shell.print(f"{what} of {escaped(name)} has been revoked.")
 
 
 @command(

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 
 
@@ -22,20 +23,20 @@ def metrics(shell: Shell, node: str | None) -> None:
     This command uses the client port. To let Prometheus scrape a node over HTTP, set metrics =
     "127.0.0.1:9101" in the [node] section of its configuration file.
     """
-    nodes = shell.seeds()
+    nodes = shell.connection.seeds()
     if node is not None:
-        members = shell.nodes()
+        members = shell.connection.nodes()
         if node not in members:
-            raise exits.Refused(f"there is no member {node!r}; members: {show.listed(members)}")
+            raise Refused(f"there is no member {node!r}; members: {join_words(members)}")
         nodes = {node: members[node]}
-    answers = shell.admin.status(nodes, reports.METRICS, shell.ask_s, enough=1)
+    answers = shell.connection.transport.status(
+        nodes, reports.METRICS, shell.connection.query_timeout, enough=1
+    )
     if not answers:
-        raise shell.unreachable(nodes)
+        raise shell.connection.unreachable(nodes)
     report = next(iter(answers.values()))
     if "metrics" not in report:
-        raise exits.Refused(
-            f"{next(iter(answers))} runs an older version that does not report metrics"
-        )
+        raise Refused(f"{next(iter(answers))} runs an older version that does not report metrics")
     if shell.json:
         shell.emit(report)
         return

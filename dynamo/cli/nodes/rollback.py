@@ -9,7 +9,7 @@ from itertools import islice
 
 import click
 
-from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.importing import CALL_S, CALL_TRIES
 from dynamo.bulk.rollback import (
@@ -27,9 +27,10 @@ from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
-from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command, repeat_command
 from dynamo.client.api.raw import Raw
 from dynamo.client.errors import DynamoError
+from dynamo.client.formatting import escaped, join_words, key_json, key_text, plural, time_text
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.datafiles.rows import RECORD_SIZE_MAX
 
@@ -93,7 +94,7 @@ def rollback(
     if {prefix, *keys} & {"", b""}:
         raise click.UsageError("--key and --prefix must not be empty")
     if source == "-" and sys.stdin.isatty():
-        raise exits.Refused("stdin is a terminal: specify a SOURCE, or pipe an export into it")
+        raise Refused("stdin is a terminal: specify a SOURCE, or pipe an export into it")
     if not isinstance(prefix, str | bytes | None):
         raise click.UsageError("--prefix must be text")
     place = shell.bucket(bucket)
@@ -103,7 +104,9 @@ def rollback(
     )
     saved = Source(source, selection, max_record_mb << 20 if max_record_mb else RECORD_SIZE_MAX)
     all_up = _all_up(shell)
-    raw = Raw(shell.client(timeout=shell.timeout or CALL_S, tries=CALL_TRIES, w="quorum"))
+    raw = Raw(
+        shell.connection.client(timeout=shell.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
+    )
     with scratch_database() as scratch:
         run = Rollback(raw, scratch, selection, all_up)
         _load(shell, run, saved, selection, delete_new)
@@ -112,21 +115,25 @@ def rollback(
         plan = _preview(shell, name, saved, counts, delete_new)
         left = total = _changes(counts, delete_new)
         if total and not dry_run:
-            confirm(shell, name, yes, f"This discards later writes to {show.plural(total, 'key')}")
+            confirm(shell, name, yes, f"This discards later writes to {plural(total, 'key')}")
             left = _apply(shell, run, total, delete_new)
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
-        head["skipped_buckets"] = [*map(show.key_json, saved.skipped_buckets)]
+        head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
         _report(shell, run, head, left, delete_new, _scope(selection))
         _warn_of_skipped_buckets(shell, saved)
     return exits.CONFLICT if left and not dry_run else exits.OK
 
 
 def _all_up(shell: Shell) -> bool:
-    ring = shell.ring()
-    silent = [x for x, at in ring.nodes.items() if not shell.admin.ring({x: at}, shell.ask_s)]
+    ring = shell.connection.ring()
+    silent = [
+        x
+        for x, at in ring.nodes.items()
+        if not shell.connection.transport.ring({x: at}, shell.connection.query_timeout)
+    ]
     if silent:
         shell.say(
-            f"Warning: no response from {show.listed(silent)}. Writes that are stored only there "
+            f"Warning: no response from {join_words(silent)}. Writes that are stored only there "
             "will reappear; run the rollback again when all nodes are up."
         )
     return not silent and len(ring.nodes) >= ring.n
@@ -141,24 +148,24 @@ def _load(
         for full, saved in source.read(bar.advance):
             found = True
             if not run.save(full, saved):
-                raise exits.Refused(
+                raise Refused(
                     f"the source has the key {records.key_label(full)} more than once, so its "
                     "saved state is ambiguous: use a single export"
                 )
     if selection.bucket not in source.buckets:
-        others = ", ".join(map(show.key_text, source.skipped_buckets[:BUCKETS_SUGGESTED]))
-        raise exits.Refused(
-            f"the source has no keys in bucket {show.key_text(selection.bucket)}",
+        others = ", ".join(map(key_text, source.skipped_buckets[:BUCKETS_SUGGESTED]))
+        raise Refused(
+            f"the source has no keys in bucket {key_text(selection.bucket)}",
             hint=f"Choose a bucket with --bucket, such as: {others}" if others else "It is empty",
         )
     if not found and not delete_new:
-        raise exits.Refused(
+        raise Refused(
             "the source has none of the selected keys",
             hint="Check --key or --prefix. To delete keys created since, add --delete-new",
         )
     for gap in source.gaps:
         if delete_new:
-            raise exits.Refused(f"--delete-new needs a complete source, but {gap}")
+            raise Refused(f"--delete-new needs a complete source, but {gap}")
         shell.say(f"Warning: {gap}.")
 
 
@@ -179,10 +186,10 @@ def _preview(
         ("keep", kept, "not in the source; --delete-new deletes them"),
     ]
     if not shell.json:
-        taken = f" to the backup of {show.clock(source.taken_ms / 1000)}" if source.taken_ms else ""
+        taken = f" to the backup of {time_text(source.taken_ms / 1000)}" if source.taken_ms else ""
         shown = [(what, f"{n:,}", why) for at, (what, n, why) in enumerate(rows) if n or at < 3]
-        group = "" if shell.group is None else f", group {show.key_text(shell.group)}"
-        shell.print(f"Rollback of bucket {show.escaped(bucket)}{group}{taken}:\n")
+        group = "" if shell.group is None else f", group {key_text(shell.group)}"
+        shell.print(f"Rollback of bucket {escaped(bucket)}{group}{taken}:\n")
         shell.print(show.table(("ACTION", ">KEYS", "REASON"), shown))
         shell.print()
     return {what: count for what, count, _ in rows}
@@ -196,8 +203,8 @@ def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
         with shell.progress(None, "keys verified") as bar:
             return _changes(run.compare(bar.advance, EXPIRY_SLACK_MS), delete_new)
     except (KeyboardInterrupt, DynamoError) as error:
-        done = f"at least {run.changed:,} of {show.plural(total, 'key')}"  # others were in flight
-        shell.say(f"Stopped after {done}. To finish:\n  {suggest.again()}")
+        done = f"at least {run.changed:,} of {plural(total, 'key')}"  # others were in flight
+        shell.say(f"Stopped after {done}. To finish:\n  {repeat_command()}")
         if isinstance(error, DynamoError):
             error.hint = None  # it describes the Python API
             error.maybe_applied = error.maybe_applied or run.changed > 0
@@ -206,11 +213,11 @@ def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
 
 def _scope(selection: Selection) -> str:
     which = "selected" if selection.group or selection.prefix or selection.keys else "saved"
-    return f"{which} keys of bucket {show.key_text(selection.bucket)}"
+    return f"{which} keys of bucket {key_text(selection.bucket)}"
 
 
 def _warn_of_skipped_buckets(shell: Shell, source: Source) -> None:
-    if names := [*map(show.key_text, source.skipped_buckets)]:
+    if names := [*map(key_text, source.skipped_buckets)]:
         shell.say(
             f"Skipped other buckets in the source: {', '.join(names)}"
             f"{' and more' if source.more_buckets else ''}. Restore each with --bucket."
@@ -229,16 +236,16 @@ def _report(
         shell.emit(head | {"changed": run.changed, "differing": left, "differing_keys": keys})
         return
     for full, action, error in listed:
-        shell.print(f"{records.key_label(full)}  {show.escaped(error) or _DIFFERS[action]}")
+        shell.print(f"{records.key_label(full)}  {escaped(error) or _DIFFERS[action]}")
     if left > len(listed):
         shell.print(f"... and {left - len(listed):,} more")
-    done = f"Rolled back {show.plural(run.changed, 'key')}"
+    done = f"Rolled back {plural(run.changed, 'key')}"
     if head["dry_run"]:
         shell.say("Dry run: nothing was changed.")
     elif left:
         shell.say(
-            f"{done}, but {show.plural(left, 'key still differs', 'keys still differ')}. Stop "
-            f"other writers or fix the errors above, then run:\n  {suggest.again()}"
+            f"{done}, but {plural(left, 'key still differs', 'keys still differ')}. Stop "
+            f"other writers or fix the errors above, then run:\n  {repeat_command()}"
         )
     else:
         shell.print(f"{done if run.changed else 'Nothing to roll back'}. All {scope} match.")

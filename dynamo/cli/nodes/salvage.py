@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import msgspec
 
+from dynamo.admin.errors import Refused
 from dynamo.bulk.records import key_field, key_label, line_of
-from dynamo.cli.common import exits, show
-from dynamo.cli.common.exits import Refused
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.errors import ConfigurationError
+from dynamo.client.formatting import join_words, key_json, key_text, plural, size_text
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import skey_key
@@ -299,7 +300,7 @@ def _secret_of(store: SalvageReader) -> bytes:
 def _make(shell: Shell, stores: Mapping[str, Path], into: Path, older: bool) -> int:
     if len(stores) > 1:
         raise Refused(
-            f"--into requires a single node, but found {show.listed(stores)}: specify one node's "
+            f"--into requires a single node, but found {join_words(stores)}: specify one node's "
             "directory, or omit --into to print the keys of all"
         )
     ((name, path),) = stores.items()
@@ -379,14 +380,14 @@ def _as_json(counts: Counts, missing: _Missing, into: Path | None) -> dict[str, 
 
 
 def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> None:
-    keys = show.plural(counts.keys, "key")
+    keys = plural(counts.keys, "key")
     if into is not None:
         shell.say(f"{into} holds the {keys} that could be read.")
     else:
         siblings = f" with {counts.siblings:,} values" if counts.siblings != counts.keys else ""
-        shell.say(f"{keys}{siblings}, {show.size(counts.bytes)}.")
+        shell.say(f"{keys}{siblings}, {size_text(counts.bytes)}.")
     if missing.rows or missing.places:
-        shell.say(f"{show.plural(missing.rows, 'row')} could not be read.")
+        shell.say(f"{plural(missing.rows, 'row')} could not be read.")
     for name, place in missing.places[:NAMED_MAX]:
         ends = " ... ".join(_key_text(key) for key in (place.after, place.before))
         shell.say(f"  {_KINDS[place.space]} on {name}, in ring order: {ends}")
@@ -395,7 +396,7 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
     if counts.rotten:
         named = [_key_text(b"...." + full) for full in counts.rotten[:NAMED_MAX]]
         more = ", ..." if len(counts.rotten) > NAMED_MAX else ""
-        rows = show.plural(len(counts.rotten), "row")
+        rows = plural(len(counts.rotten), "row")
         shell.say(f"{rows} failed checksum verification: {', '.join(named)}{more}")
     for name in missing.uncounted:
         shell.say(
@@ -404,10 +405,10 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
         )
     if missing.older:
         shell.say(
-            f"An earlier version is available for {show.plural(missing.older, 'row')}: see --older."
+            f"An earlier version is available for {plural(missing.older, 'row')}: see --older."
         )
     if counts.aside:
-        shell.say(f"{show.plural(counts.aside, 'row')} had been set aside: see --aside.")
+        shell.say(f"{plural(counts.aside, 'row')} had been set aside: see --aside.")
     if into is not None:
         shell.say(
             "\n"
@@ -421,7 +422,7 @@ def _key_json(skey: bytes | None) -> Any:
         return None
     full = skey_key(skey)
     bucket, _ = split_key(full)
-    return {"bucket": show.key_json(bucket), "key": key_field(full)}
+    return {"bucket": key_json(bucket), "key": key_field(full)}
 
 
 def _key_text(skey: bytes | None) -> str:
@@ -430,4 +431,4 @@ def _key_text(skey: bytes | None) -> str:
         return "the end"
     full = skey_key(skey)
     bucket, _ = split_key(full)
-    return key_label(full) if bucket == b"default" else f"{show.key_text(bucket)}/{key_label(full)}"
+    return key_label(full) if bucket == b"default" else f"{key_text(bucket)}/{key_label(full)}"

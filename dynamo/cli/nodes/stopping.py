@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.survey import Survey, survey
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
+from dynamo.client.formatting import duration_text, join_words
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -40,7 +42,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         _tell(shell, settings.name, None)
         return exits.OK
     if not pid:
-        raise exits.Refused(
+        raise Refused(
             f"{settings.name} is running, but its process is not visible. It may be in another "
             "container: stop it there"
         )
@@ -62,7 +64,7 @@ def _tell(shell: Shell, name: str, pid: int | None, took_s: float = 0.0) -> None
     elif pid is None:
         shell.print(f"{name} is not running.")
     else:
-        shell.print(f"{name} has stopped, after {show.span(took_s)}.")
+        shell.print(f"{name} has stopped, after {duration_text(took_s)}.")
 
 
 # --- safety check ---------------------------------------------------------------------------------
@@ -74,8 +76,8 @@ def _check(shell: Shell, settings: Settings) -> None:
     The check is skipped for a single-node ring, an unresponsive node or an unreachable ring. An
     access key is required first, because a secured ring would look unreachable without one.
     """
-    if settings.key is not None and not shell.options().key:
-        raise exits.Refused(
+    if settings.key is not None and not shell.connection.options().key:
+        raise Refused(
             f"{settings.name} requires an access key to check whether stopping it is safe",
             hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
         )
@@ -83,9 +85,9 @@ def _check(shell: Shell, settings: Settings) -> None:
         listed = [f"{member.host}:{member.client_port}" for member in settings.members]
         # Ask the node itself first, because the file lists only the initial members.
         seeds = dict.fromkeys([str(settings.client), *listed])
-        shell.url = f"dynamo://{','.join(seeds)}"
+        shell.connection.url = f"dynamo://{','.join(seeds)}"
     try:
-        found = survey(shell)
+        found = survey(shell.connection)
     except ConnectionError:
         return
     if len(found.ring.nodes) > 1 and settings.name in found.answers:
@@ -105,11 +107,11 @@ def refuse_if_needed(found: Survey, name: str) -> None:
     part = 100 * len(fallen) / len(found.ring.owners)
     away = [other for other in found.away if other != name]
     because = (
-        f", because {show.listed(away)} {'is' if len(away) == 1 else 'are'} unavailable"
+        f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
         if away
         else ""
     )
-    raise exits.Refused(
+    raise Refused(
         f"stopping {name} now would leave {part:.0f} % of the keys with fewer than W={found.w} "
         f"live replicas{because}",
         hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
@@ -188,12 +190,12 @@ def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
     while not _ended(pid):
         now = time.monotonic()
         if now - began > seconds:
-            raise exits.Unfinished(
-                f"{name} (process {pid}) is still running {show.span(seconds)} after SIGTERM",
+            raise Unfinished(
+                f"{name} (process {pid}) is still running {duration_text(seconds)} after SIGTERM",
                 hint=f"Wait longer with --timeout, or run kill -9 {pid}: acknowledged writes keep "
                 "their configured durability",
             )
         if now - said > SAY_EVERY_S:
             said = now
-            shell.say(f"  still stopping, {show.span(now - began)}")
+            shell.say(f"  still stopping, {duration_text(now - began)}")
         time.sleep(POLL_S)

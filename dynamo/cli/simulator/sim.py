@@ -24,6 +24,7 @@ from dynamo.cli.simulator.simshared import (
     commit,
     cores,
 )
+from dynamo.client.formatting import duration_text, join_words, plural
 
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.hunt import Hunt
@@ -222,7 +223,7 @@ def _line(tally: Tally, total: int | None, passed_s: float) -> str:
     rate = tally.seeds / passed_s if passed_s else 0.0
     left = ""
     if total and rate:
-        left = f" · {show.span((total - tally.seeds) / rate)} left"
+        left = f" · {duration_text((total - tally.seeds) / rate)} left"
     return (
         f"{tally.seeds:,}{of} seeds · {rate:,.1f}/s · {tally.hours:,.1f} h simulated, "
         f"{tally.simulated_ms / 1000 / (passed_s or 1):,.0f} x real time · "
@@ -245,11 +246,11 @@ def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
         shell.print("No seed finished.")
         return
     rows = tally.rows()
-    shell.print(show.table(("", ""), [*rows, ("took", f"{show.span(about['wall_s'])}")]))
+    shell.print(show.table(("", ""), [*rows, ("took", f"{duration_text(about['wall_s'])}")]))
     if about["interrupted"]:
         shell.print("\nInterrupted; the results cover the seeds that finished.")
     elif tally.failed:
-        shell.print(f"\nFAILED: {show.plural(len(tally.failed), 'seed')} of {tally.seeds:,}.")
+        shell.print(f"\nFAILED: {plural(len(tally.failed), 'seed')} of {tally.seeds:,}.")
     elif tally.too_narrow:
         shell.print(
             f"\nFAILED: no invariant was violated, but only {tally.hit} of {len(tally.sometimes)} "
@@ -337,9 +338,9 @@ def _zoo_table(shell: Shell, hunt: Hunt) -> None:
         f"{hunt.median_seeds:g} seeds. First reported by: {counts or 'none'}."
     )
     if loose := [name for name, quarry in hunt.quarries.items() if not quarry.caught]:
-        shell.print(f"FAILED: {show.plural(len(loose), 'bug')} not caught: {', '.join(loose)}.")
+        shell.print(f"FAILED: {plural(len(loose), 'bug')} not caught: {', '.join(loose)}.")
     if hunt.idle:
-        shell.print(f"FAILED: no bug was first reported by {show.listed(hunt.idle)}.")
+        shell.print(f"FAILED: no bug was first reported by {join_words(hunt.idle)}.")
 
 
 for each in (run, replay, shrink, zoo, coverage):

@@ -13,6 +13,7 @@ from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
+from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import groups
 from dynamo.textfile import EncodingError, read_text
 
@@ -242,7 +243,7 @@ def shrink(
             return _nothing(shell, job, first)
         number = number or first.numbers[0]
         if number not in first.numbers:
-            raise click.UsageError(f"seed {job.seed} violates only {show.listed(first.numbers)}")
+            raise click.UsageError(f"seed {job.seed} violates only {join_words(first.numbers)}")
         shrinker, complete = _shrunk(shell, farm, job, number, first, within)
         last = farm.one(_as_job(job, shrinker.best, number, story=True))
     regression = _regression(shrinker, job, number, last, sentence)
@@ -328,7 +329,7 @@ def _progress(shrinker: Shrinker, left_s: float) -> str:
     return (
         f"{shrinker.trial.events:,} of {shrinker.first.events:,} events · {best.nodes} nodes, "
         f"{clients} clients, {faults} faults · {shrinker.tried} tried, reducing {shrinker.what} · "
-        f"{show.span(max(0.0, left_s))} left"
+        f"{duration_text(max(0.0, left_s))} left"
     )
 
 

@@ -7,9 +7,10 @@ import math
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Shell, command
 from dynamo.client.errors import ConflictError, KeyMissing
+from dynamo.client.formatting import key_json
 from dynamo.core.base.sort_keys import SortKey
 
 
@@ -24,7 +25,7 @@ def ttl(shell: Shell, key: SortKey, bucket: str | None) -> int:
     """
     left = shell.bucket(bucket).ttl(key)
     if shell.json:
-        shell.emit({"key": show.key_json(key), "ttl": left})
+        shell.emit({"key": key_json(key), "ttl": left})
     else:
         shell.print("never" if left is None else str(math.ceil(left)))
     return exits.OK
@@ -56,7 +57,7 @@ def touch(shell: Shell, key: SortKey, bucket: str | None, ttl: float | None, per
     if not found:
         raise KeyMissing(f"{key!r} has no value", op="put", key=key)
     if shell.json:
-        shell.emit({"key": show.key_json(key), "ttl": ttl})
+        shell.emit({"key": key_json(key), "ttl": ttl})
     else:
         shell.print("Expiry removed." if persist else "Expiry updated.")
     return exits.OK

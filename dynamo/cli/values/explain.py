@@ -9,12 +9,24 @@ import time
 from typing import Any
 
 from dynamo.admin import key_view, suggest
+from dynamo.admin.errors import Unhealthy
 from dynamo.admin.key_view import Hint, Holding, KeyView, Tombstone, Value
 from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.bulk import buckets
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
 from dynamo.cli.monitor.ring import full_key, place
+from dynamo.client.formatting import (
+    duration_text,
+    entry_text,
+    key_json,
+    plural,
+    sides_text,
+    size_text,
+    time_text,
+    value_json,
+    value_text,
+)
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 
@@ -39,7 +51,7 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
     has a value.
     """
     full = full_key(shell, key, bucket)
-    found = survey(shell)
+    found = survey(shell.connection)
     where = place(found.ring, full)
     view = inspect(shell, found, full)
     if shell.json:
@@ -51,11 +63,11 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
 
 def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
     """Fetch and merge every responding node's version of a full key."""
-    replies = ask_those(shell, found, reports.KEY.about(full.hex()))
+    replies = ask_those(shell.connection, found, reports.KEY.about(full.hex()))
     # Releases before 0.4.0 reply to a grouped key with an error.
     answers = {name: reply for name, reply in replies.items() if "owners" in reply}
     if not answers:
-        raise exits.Unhealthy(
+        raise Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: answer["peers"] for name, answer in found.answers.items()}
@@ -68,7 +80,7 @@ def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
 def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any]:
     """Everything that the screen shows."""
     return {
-        "key": show.key_json(key),
+        "key": key_json(key),
         "headline": key_view.headline(view),
         **where,
         "values": [_value_json(view, value) for value in view.values],
@@ -92,7 +104,7 @@ def _tombstone_json(view: KeyView) -> dict[str, Any] | None:
 def _value_json(view: KeyView, value: Value) -> dict[str, Any]:
     return {
         "number": value.number,
-        "value": show.value_json(decoded(value)) if not (value.tombstone or value.cut) else None,
+        "value": value_json(decoded(value)) if not (value.tombstone or value.cut) else None,
         "bytes": value.size,
         "deleted": value.tombstone,
         "dots": [
@@ -133,7 +145,7 @@ def draw(
     """Print the summary, placement, replicas, values, explanation and suggested next command."""
     calm = all(holding.current for holding in view.holdings if holding.is_owner)
     style = "bold green" if calm and len(view.values) < 2 else "bold yellow"
-    shell.print(show.text((show.entry_text(shell.group, key), "bold")))
+    shell.print(show.text((entry_text(shell.group, key), "bold")))
     shell.print(show.text((key_view.headline(view), style)))
     shell.print(
         show.text(
@@ -205,7 +217,7 @@ def _holds(view: KeyView, holding: Holding) -> Any:
         lacking = key_view.numbers(holding.lacks)
         parts.append((f"{', ' if parts else ''}not {lacking}", "yellow"))
     if holding.superseded:
-        old = show.plural(holding.superseded, "old value")
+        old = plural(holding.superseded, "old value")
         parts.append((f"{', ' if parts else ''}{old}", "yellow"))
     return show.text(*parts) if parts else "–"
 
@@ -234,7 +246,7 @@ def _values(view: KeyView) -> Any:
                 str(value.number) if value.number else "–",
                 _value_text(value),
                 dots,
-                f"{show.clock(when)}, {show.span(now - when)} ago",
+                f"{time_text(when)}, {duration_text(now - when)} ago",
                 *([_expiry(value, now)] if ends else []),
             )
         )
@@ -245,15 +257,15 @@ def _expiry(value: Value, now_s: float) -> str:
     if not value.expires_ms:
         return "–"
     left_s = value.expires_ms / 1000 - now_s
-    return f"in {show.span(left_s)}" if left_s > 0 else f"{show.span(-left_s)} ago"
+    return f"in {duration_text(left_s)}" if left_s > 0 else f"{duration_text(-left_s)} ago"
 
 
 def _value_text(value: Value) -> Any:
     if value.tombstone:
         return show.text(("deleted", "italic"))
     if value.cut:
-        return show.text((f"{show.size(value.size)}, not shown", "italic"))
-    text = show.value_text(decoded(value), VALUE_CHARS)
+        return show.text((f"{size_text(value.size)}, not shown", "italic"))
+    text = value_text(decoded(value), VALUE_CHARS)
     return text if value.number else show.text(f"{text} ", ("expired", "italic"))
 
 
@@ -271,13 +283,13 @@ def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
     """Describe the key's hints, tombstone, bucket and siblings. "" is a blank line."""
     paragraphs = [_hint_text(hint) for hint in view.hints]
     if len(sides) > 1:
-        paragraphs.insert(0, f"Network partition: {show.split(sides)}.")
+        paragraphs.insert(0, f"Network partition: {sides_text(sides)}.")
     if view.tombstone is not None and not view.siblings:
         paragraphs.append(_tombstone_text(view.tombstone))
     if view.bucket is not None and (said := buckets.words(view.bucket)):
         paragraphs.append(f"Bucket properties: {said}.")
     if view.equal_ms is not None:
-        ago = show.span(view.equal_ms / 1000)
+        ago = duration_text(view.equal_ms / 1000)
         paragraphs.append(
             f"Anti-entropy last found all replicas of this partition in sync {ago} ago."
         )
@@ -287,7 +299,7 @@ def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
 
 
 def _tombstone_text(left: Tombstone) -> str:
-    since = show.span(time.time() - left.since_ms / 1000)
+    since = duration_text(time.time() - left.since_ms / 1000)
     why = f": {left.why}" if left.why else ", which takes a few seconds"
     return (
         f"The key has a tombstone, {since} old. It is purged once every node has confirmed that "
@@ -296,7 +308,7 @@ def _tombstone_text(left: Tombstone) -> str:
 
 
 def _hint_text(hint: Hint) -> str:
-    since = show.span(time.time() - hint.since_ms / 1000)
+    since = duration_text(time.time() - hint.since_ms / 1000)
     what = "has a write to hand off to" if hint.own else "holds a hint for"
     then = f"it will be delivered when {hint.hint_target} is reachable"
     if hint.sees == "up":

@@ -9,8 +9,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.suggest import shell_word
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Level, Shell, command
+from dynamo.client.formatting import (
+    duration_text,
+    entry_text,
+    escaped,
+    escaped_lines,
+    key_json,
+    key_text,
+    time_text,
+    value_json,
+    value_text,
+)
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
@@ -96,9 +108,9 @@ def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> i
 
 def _found(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
     return {
-        "key": show.key_json(key),
+        "key": key_json(key),
         "exists": entry.exists,
-        "siblings": [show.value_json(value) for value in entry.siblings],
+        "siblings": [value_json(value) for value in entry.siblings],
         "context": entry.context.to_token(),
         "stamps": entry.stamps,
         "etag": entry.etag,
@@ -114,16 +126,16 @@ def traced(trace: Trace | None) -> dict[str, Any]:
 def say_steps(shell: Shell, trace: Trace | None) -> None:
     """Print the --explain trace to stderr."""
     if trace is not None and trace.steps:
-        shell.say(show.escaped_lines(str(trace)))
+        shell.say(escaped_lines(str(trace)))
 
 
 def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
     if not raw:
-        shell.print(show.value_text(value, limit=sys.maxsize))
+        shell.print(value_text(value, limit=sys.maxsize))
         return
     if not isinstance(value, str | bytes):
         raise click.UsageError(
-            f"--raw requires text or bytes, but {show.key_text(key)} holds "
+            f"--raw requires text or bytes, but {key_text(key)} holds "
             f"{type(value).__name__}: omit --raw, or use --json"
         )
     if sys.stdout.isatty():
@@ -137,12 +149,12 @@ def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
 
 def say_absent(shell: Shell, key: SortKey, bucket: str | None) -> None:
     """Report a missing key on stderr, leaving stdout empty."""
-    where = f" in bucket {show.escaped(bucket)}" if bucket else ""
-    shell.say(f"{show.entry_text(shell.group, key)} has no value{where}.")
+    where = f" in bucket {escaped(bucket)}" if bucket else ""
+    shell.say(f"{entry_text(shell.group, key)} has no value{where}.")
 
 
 def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[Any]) -> None:
-    name = show.entry_text(shell.group, key)
+    name = entry_text(shell.group, key)
     if not entry.conflict:
         shell.print(show.text(("1 value", "bold"), f" of {name}, no conflict"))
     else:
@@ -162,10 +174,10 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
     columns = ["", "VALUE", "WRITTEN"] if stamps else ["", "VALUE"]
     rows = []
     for number, value in enumerate(values, 1):
-        row = [str(number), show.value_text(value)]
+        row = [str(number), value_text(value)]
         if stamps:
             stamp = stamps[number - 1]
-            row.append(f"{show.clock(stamp)}, {show.span(now - stamp)} ago")
+            row.append(f"{time_text(stamp)}, {duration_text(now - stamp)} ago")
         rows.append(row)
     return show.table(columns, rows)
 
@@ -182,5 +194,5 @@ def ways_out(key: SortKey, bucket: str | None) -> str:
 
 def words(key: str | bytes, bucket: str | None) -> str:
     """Format a key and bucket as command-line arguments."""
-    word = show.shell_word(suggest.key(key))
-    return f"{word} -b {show.shell_word(bucket)}" if bucket else word
+    word = shell_word(suggest.key(key))
+    return f"{word} -b {shell_word(bucket)}" if bucket else word

@@ -12,6 +12,7 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, Duration, Shell, command
 from dynamo.cli.values.reading import R, _found
+from dynamo.client.formatting import entry_json, key_text, time_text, value_text
 
 if TYPE_CHECKING:
     from dynamo.client.api.watch_iterators import Watch
@@ -75,10 +76,10 @@ def watch(
         shell.say("Watching for changes. Press Ctrl-C to stop.")
     for number, entry in enumerate(entries, 1):
         if shell.json:
-            shell.emit(_found(entry.key, entry) | show.entry_json(entry.group, entry.key))
+            shell.emit(_found(entry.key, entry) | entry_json(entry.group, entry.key))
         else:
-            name = show.key_text(entry.key, entry.group is not None)
-            shell.print(f"{show.clock(time.time())}  {name}  {_state(entry)}")
+            name = key_text(entry.key, entry.group is not None)
+            shell.print(f"{time_text(time.time())}  {name}  {_state(entry)}")
             sys.stdout.flush()
         if number == count:
             break
@@ -93,13 +94,13 @@ def _with_mark(shell: Shell, states: Watch[Any]) -> Iterator[Entry[Any]]:
     if shell.json:
         shell.emit({"initial_complete": True})
     else:
-        shell.print(f"{show.clock(time.time())}  (initial state complete)")
+        shell.print(f"{time_text(time.time())}  (initial state complete)")
         sys.stdout.flush()
     yield from states
 
 
 def _state(entry: Entry[Any]) -> str:
-    values = [show.value_text(value, limit=sys.maxsize) for value in entry.siblings]
+    values = [value_text(value, limit=sys.maxsize) for value in entry.siblings]
     if entry.conflict:
         return f"({len(values)} siblings) {' | '.join(values)}"
     return values[0] if values else "(no value)"

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.common import exits, show
+from dynamo.admin.errors import Refused
+from dynamo.cli.common import exits
 from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Level, Shell, command
 from dynamo.cli.values.reading import (
     EXPLAIN,
@@ -27,6 +28,7 @@ from dynamo.cli.values.reading import (
     traced,
     ways_out,
 )
+from dynamo.client.formatting import join_words, key_json, key_text, plural, value_json
 from dynamo.core.base.sort_keys import SortKey as Key
 from dynamo.textfile import EncodingError, decode_text
 
@@ -162,9 +164,9 @@ def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **opt
     """
     content = parse_value(value, kind)
     if not shell.bucket(bucket).add(key, content, **options):
-        raise exits.Refused(f"{show.key_text(key)} already has a value; nothing was changed")
+        raise Refused(f"{key_text(key)} already has a value; nothing was changed")
     if shell.json:
-        shell.emit({"key": show.key_json(key), "added": True})
+        shell.emit({"key": key_json(key), "added": True})
     else:
         shell.print("Added.")
     return exits.OK
@@ -237,15 +239,15 @@ def resolve(
 
 
 def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, context: Any) -> None:
-    name = show.key_text(key)
+    name = key_text(key)
     if context is not None and entry.context != context:
-        raise exits.Refused(
+        raise Refused(
             f"{name} has changed since that context was read, so sibling {pick} may be a "
             "different value",
             hint=f"List the siblings again: {suggest.command('siblings', suggest.key(key))}",
         )
     if entry.siblings and pick > len(entry.siblings):
-        held = show.plural(len(entry.siblings), "value")
+        held = plural(len(entry.siblings), "value")
         raise click.BadParameter(f"{name} has only {held}", param_hint="'--pick'")
 
 
@@ -253,7 +255,7 @@ def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry
     if shell.json:
         shell.emit(_result(key, entry.context.to_token(), [], {}))
     elif entry.exists:
-        shell.say(f"{show.key_text(key)} has one value: there is nothing to resolve.")
+        shell.say(f"{key_text(key)} has one value: there is nothing to resolve.")
     else:
         say_absent(shell, key, bucket)
     return exits.OK if entry.exists else exits.ABSENT
@@ -319,7 +321,7 @@ def _write(
         return _tell_conflict(shell, key, bucket, conflict)
     token = written.context.to_token() if written.context is not None else None
     if shell.json:
-        siblings = [show.value_json(value) for value in written.siblings]
+        siblings = [value_json(value) for value in written.siblings]
         shell.emit(
             _result(key, token, written.acked_by, written.stand_ins)
             | {"siblings": siblings}
@@ -340,7 +342,7 @@ def _result(
     key: Key, token: str | None, acked_by: list[str], fallbacks: dict[str, str]
 ) -> dict[str, Any]:
     return {
-        "key": show.key_json(key),
+        "key": key_json(key),
         "context": token,
         "acked_by": acked_by,
         "stand_ins": fallbacks,
@@ -349,7 +351,7 @@ def _result(
 
 def _where(written: Written) -> str:
     owners = [name for name in written.acked_by if name not in written.stand_ins]
-    parts = [f"acknowledged by {show.listed(owners)}"] if owners else []
+    parts = [f"acknowledged by {join_words(owners)}"] if owners else []
     parts += [
         f"{name} is the fallback for {hint_target}"
         for name, hint_target in written.stand_ins.items()
@@ -367,15 +369,15 @@ def _tell_conflict(shell: Shell, key: Key, bucket: str | None, conflict: Conflic
             conflict,
             {
                 "message": f"{many} concurrent values, which this command has not seen",
-                "key": show.key_json(key),
-                "siblings": [show.value_json(value) for value in conflict.siblings],
+                "key": key_json(key),
+                "siblings": [value_json(value) for value in conflict.siblings],
                 "context": conflict.context.to_token(),
             },
         )
         return code
     done = "The first attempt may have been applied." if conflict.maybe_applied else ""
     shell.say(
-        f"{show.key_text(key)} has {many} concurrent values, which this command has not seen. "
+        f"{key_text(key)} has {many} concurrent values, which this command has not seen. "
         f"{done or 'Nothing was written.'}\n"
     )
     shell.say(sibling_table(conflict.siblings, []))

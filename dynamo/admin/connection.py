@@ -1,0 +1,191 @@
+"""`AdminConnection`: locates a ring's nodes from a URL, and sends them requests.
+
+Sockets and the client are imported on first use, so that a command that needs neither starts
+quickly.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dynamo.client.formatting import natural_order
+from dynamo.core.base import reports
+from dynamo.net.addresses import Address
+
+if TYPE_CHECKING:
+    from dynamo.admin.transport import AdminTransport, Pin
+    from dynamo.client.api.blocking import Client
+    from dynamo.client.errors import ConnectionFailed
+    from dynamo.client.options import Options
+    from dynamo.client.protocol.other_rings import RingId
+    from dynamo.core.base.messages import RingIs
+
+# The default timeout for node queries.
+QUERY_TIMEOUT_S = 2.0
+
+
+class Topology(NamedTuple):
+    """One node's view of the ring. `owners[partition]` is a partition's preference list."""
+
+    cluster: str
+    version: int
+    n: int
+    partitions: int
+    r: int
+    w: int
+    nodes: dict[str, Address]
+    owners: list[tuple[str, ...]]
+
+
+class AdminConnection:
+    """The connection to one ring. It stays with the first ring that responds."""
+
+    def __init__(self, url: str | None, timeout: float | None) -> None:
+        self.url = url
+        self.timeout = timeout
+        self._open = ExitStack()
+        self._known: dict[str, Address] = {}  # members, as the ring was last seen
+        self._transport: AdminTransport | None = None
+        self._pin: Pin | None = None
+        self._ring_id: RingId | None = None  # the first ring that responded
+
+    def close(self) -> None:
+        """Close the clients that `client` has returned."""
+        self._open.close()
+
+    def options(self, **options: Any) -> Options:
+        """Resolve and validate the connection options."""
+        from dynamo.client.options import resolve
+
+        return resolve(self.url, os.environ, options)
+
+    def client(self, **options: Any) -> Client:
+        """A client of the ring, closed with this connection. It never switches rings."""
+        from dynamo.client.api.blocking import connect
+
+        self._locate()
+        options.setdefault("timeout", self.timeout)
+        client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
+        if self._ring_id is not None:
+            client._core.engine.ring_id = self._ring_id
+        return client
+
+    @property
+    def transport(self) -> AdminTransport:
+        """The client for administrative requests to individual nodes."""
+        if self._transport is None:
+            from dynamo.admin.transport import AdminTransport, Pin
+            from dynamo.client.drivers.sockets import read_key
+
+            self._transport = AdminTransport(read_key(self.options().key))
+            self._transport.pin = self._pin = Pin(_wrong_ring)
+        return self._transport
+
+    @property
+    def query_timeout(self) -> float:
+        """The timeout for node queries, in seconds."""
+        return self.timeout if self.timeout is not None else QUERY_TIMEOUT_S
+
+    def ring(self) -> Topology:
+        """Fetch the ring from the first seed that responds.
+
+        The result is not cached, because nodes may be replaced while a caller waits.
+        """
+        from dynamo.client.calls.converged import unpack_owners
+        from dynamo.client.protocol.other_rings import RingId
+
+        seeds = self.seeds()
+        responses = self.transport.ring(seeds, self.query_timeout) or self.transport.ring(
+            self._known, self.query_timeout
+        )
+        if not responses and self._ring_id is None and self._locate(silent=True):
+            responses = self.transport.ring(self.seeds(), self.query_timeout)
+        if not responses:
+            raise self.unreachable(seeds)
+        ring = next(iter(responses.values()))
+        if self._pin is not None and self._pin.tag:
+            self._ring_id = RingId(ring.cluster, self._pin.tag)
+        if not _is_complete(ring):
+            ring = self._complete_ring(seeds | self._known)
+        nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
+        shares = unpack_owners(ring.owners, list(nodes))
+        nodes = {name: nodes[name] for name in sorted(nodes, key=natural_order)}
+        return Topology(
+            ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w, nodes, shares
+        )
+
+    def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
+        """Ask all these nodes, because the first to respond has not received the ring yet."""
+        from dynamo.client.errors import ConnectionFailed
+
+        views = self.transport.status(nodes, reports.MEMBERS, self.query_timeout)
+        for name in views:
+            ring: RingIs | None = self.transport.ring({name: nodes[name]}, self.query_timeout).get(
+                name
+            )
+            if ring is not None and _is_complete(ring):
+                return ring
+        reasons = {name: view["closed"] for name, view in views.items()}
+        raise ConnectionFailed(
+            f"no ring is available yet: {'; '.join(reasons.values()) or 'the nodes are starting'}",
+            reasons,
+            hint="Check the nodes' logs and seeds",
+        )
+
+    def seeds(self) -> dict[str, Address]:
+        """The nodes that the URL names, each by its address."""
+
+        self._locate()
+        addresses = {}
+        for seed in self.options().seeds:
+            host, _, port = seed.rpartition(":")
+            addresses[seed] = Address(host, int(port))
+        return addresses
+
+    def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
+        """Build the error to raise when none of these nodes responded."""
+        from dynamo.client.errors import ConnectionFailed
+
+        silent = f"no response within {self.query_timeout:g} s"
+        return ConnectionFailed(
+            f"no node reachable at {', '.join(names)} ({silent})",
+            dict.fromkeys(names, silent),
+            hint="Start a node with `dynamo node start`, or specify another address with --url "
+            "or DYNAMO_URL. If the ring requires authentication, set DYNAMO_KEY to your access "
+            "key file",
+        )
+
+    def nodes(self) -> dict[str, Address]:
+        """All members, as any node of the URL knows them."""
+        return self.ring().nodes
+
+    def query(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
+        """Send a status query to all members, and return the responses that arrive in time."""
+        return self.transport.status(self.nodes(), what, self.query_timeout)
+
+    def _locate(self, silent: bool = False) -> bool:
+        """Let a subclass choose `url` if there is none, and return whether it did.
+
+        `silent` means that the default port is open but did not respond.
+        """
+        return False
+
+
+def _wrong_ring(addresses: str) -> Exception:
+    from dynamo.client.errors import WrongRing
+
+    return WrongRing(
+        f"another ring responds at {addresses}: the ring may have been recreated since this "
+        "command started",
+        hint="Check the addresses. To use the other ring, run the command again",
+    )
+
+
+def _is_complete(ring: RingIs) -> bool:
+    """Whether every partition has replicas."""
+    from dynamo.client.calls.converged import unpack_owners
+
+    return all(unpack_owners(ring.owners, [name for name, *_ in ring.members]))

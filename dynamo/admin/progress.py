@@ -1,0 +1,35 @@
+"""Progress reports and polling for operations that take a while."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+
+class Progress(NamedTuple):
+    """The state of a long operation. `total` is None if it is unknown."""
+
+    step: str
+    done: int
+    total: int | None
+
+
+ProgressCallback = Callable[[Progress], None]
+
+
+def ignore_progress(progress: Progress) -> None:
+    """The default `ProgressCallback`."""
+
+
+def wait_until(poll: Callable[[], T], timeout: float | None, interval: float) -> T:
+    """Call `poll` until its result is true or `timeout` seconds have passed; return that result.
+
+    `poll` is called at least once. A `timeout` of None means no limit.
+    """
+    deadline = float("inf") if timeout is None else time.monotonic() + timeout
+    while not (result := poll()) and (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(interval, remaining))
+    return result
