@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 
-class Progress(NamedTuple):
+class ProgressReport(NamedTuple):
     """The state of a long operation. `total` is None if it is unknown."""
 
     step: str
@@ -17,10 +17,10 @@ class Progress(NamedTuple):
     total: int | None
 
 
-ProgressCallback = Callable[[Progress], None]
+ProgressCallback = Callable[[ProgressReport], None]
 
 
-def ignore_progress(progress: Progress) -> None:
+def ignore_progress(progress: ProgressReport) -> None:
     """The default `ProgressCallback`."""
 
 

@@ -12,7 +12,7 @@ from typing import Literal, TypeVar
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Unhealthy
-from dynamo.admin.progress import Progress, ProgressCallback, ignore_progress
+from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress
 from dynamo.client.formatting import join_words
 from dynamo.core.admin.usage import CURSORS_MAX
 from dynamo.core.base import reports
@@ -86,7 +86,7 @@ def _pages(
     skipped: dict[str, str] = {}
     unsynced: set[tuple[str, int]] = set()
     failures: Counter[str] = Counter()
-    progress(Progress(STEP, 0, ring.partitions))
+    progress(ProgressReport(STEP, 0, ring.partitions))
     while cursors:
         work: dict[str, list[str]] = defaultdict(list)
         for partition, cursor in cursors.items():
@@ -111,4 +111,4 @@ def _pages(
                 cursors |= {int(partition): cursor for partition, cursor in page["cursors"].items()}
                 yield page
         cursors = {partition: cursor for partition, cursor in cursors.items() if cursor}
-        progress(Progress(STEP, ring.partitions - len(cursors), ring.partitions))
+        progress(ProgressReport(STEP, ring.partitions - len(cursors), ring.partitions))

@@ -18,7 +18,7 @@ from tests.support.troubled_ring import Troubled
 
 def facts_of(ring):
     shell = Shell(True, "dynamo://127.0.0.1:7001", None)
-    shell._admin = ring
+    shell.connection._transport = ring
     return all_facts(shell)
 
 
@@ -106,7 +106,7 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
     ring, shell = Troubled(), Shell(True, "dynamo://127.0.0.1:7001", None)
-    found, shell._admin = facts_of(ring).found, ring
+    found, shell.connection._transport = facts_of(ring).found, ring
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):
         keys.inspect(shell, found, "default", "ada", "int:1")

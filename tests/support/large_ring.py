@@ -55,6 +55,6 @@ class LargeRing(FakeRing):
 def console_of(ring: FakeRing, interval_s: float = 1.0):
     """Yield the link of a console that runs in this process."""
     shell = Shell(True, f"dynamo://{LOOPBACK}:7001", None)
-    shell._admin = ring
+    shell.connection._transport = ring
     with Monitor(shell, interval_s) as monitor, serve_console(monitor, listen(LOOPBACK, 0)) as link:
         yield link

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from types import TracebackType
 from typing import Any, Self
 
-from dynamo.admin.progress import Progress, ProgressCallback
+from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.client.formatting import escaped
 
 LINE_EVERY_S = 2.0
@@ -126,7 +126,7 @@ def progress_callback(silent: bool = False) -> Iterator[ProgressCallback]:
     """Yield a callback that displays the progress of an admin operation, one step at a time."""
     display: ProgressDisplay | None = None
 
-    def show_progress(report: Progress) -> None:
+    def show_progress(report: ProgressReport) -> None:
         nonlocal display
         if display is None or (display.what, display.total) != (report.step, report.total):
             stack.close()
