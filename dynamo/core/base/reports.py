@@ -326,7 +326,11 @@ class Table(RingVersion):
 
 
 class Task(TypedDict):
-    """A committed change. The CLI folds each node's `waiting_here` into `waiting`."""
+    """A committed change. The admin client merges each node's `waiting_here` into `waiting`.
+
+    `nodes` maps each affected node to "join", "leave", "remove" or "reweight". Nodes before 0.5.0
+    omit it, and describe the operations only in `changes`.
+    """
 
     task: str
     state: str
@@ -336,6 +340,7 @@ class Task(TypedDict):
     arcs_done: int
     waiting: list[str]
     waiting_here: NotRequired[list[str]]
+    nodes: NotRequired[dict[str, str]]
 
 
 class Tasks(TypedDict):
