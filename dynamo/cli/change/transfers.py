@@ -8,6 +8,7 @@ from typing import Any
 from dynamo.admin import suggest
 from dynamo.admin.membership import Membership, membership
 from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
+from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import (
@@ -21,7 +22,6 @@ from dynamo.client.formatting import (
 )
 from dynamo.core.base import reports
 
-PHASES = ("stable", "copying", "switched", "done")
 # Maximum rows in the transfer table. Each node receives only a few partitions at once, and --json
 # lists them all.
 ROWS_MAX = 20
@@ -60,29 +60,6 @@ def transfers(shell: Shell) -> None:
     shell.print(show.text(_transfer_summary(found, known, bool(rows))))
     if known.running:
         shell.say(f"\nNext: {suggest.command('tasks', known.running[0]['task'], wait=True)}")
-
-
-def transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
-    """Format each transfer. Copies are first, because they take the longest."""
-    items = [item for answer in answers.values() for item in answer.get("transfers", ())]
-    for item in sorted(items, key=lambda item: (item["what"], item["arc"])):
-        sources = ", ".join(source for source in item["from"] if source != item["to"])
-        yield (
-            item["what"],
-            f"{item['arc']:,}",
-            f"{sources or '–'} → {item['to'] or '–'}",
-            _phase(item),
-            f"{item['rows']:,}" if item["rows"] else "–",
-            size_text(item["bytes"]) if item["bytes"] else "–",
-            duration_text(item["since_ms"] / 1000),
-        )
-
-
-def _phase(item: reports.Transfer) -> str:
-    """Name a transfer's phase. A proposed move shows "–", as its phase is the previous move's."""
-    if item["what"] == "propose":
-        return "–"
-    return PHASES[item["phase"]] if 0 <= item["phase"] < len(PHASES) else str(item["phase"])
 
 
 def _waits(answers: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
