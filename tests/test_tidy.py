@@ -1,8 +1,6 @@
 """Project conventions, checked on the syntax trees so that reviewers need not remember them.
 
-The package is layered, and imports may only point down:
-
-    local, __main__  ->  server, client, sim  ->  storage  ->  core
+The package is layered: `BELOW` lists what each layer may import. No modules import each other.
 
 The core must be deterministic and free of I/O: no clocks, sockets, threads or global random state,
 and no ordering that depends on hash(). `hash(str)`, and therefore the order of a set of strings,
@@ -22,6 +20,8 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -44,30 +44,54 @@ WORLD = {
     *("ssl", "tempfile", "shutil", "pathlib"),
 }
 PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpickle"}
-# The other layers that each layer may import. Modules outside these layers form the top layer.
+# The layers from top to bottom, each with the layers that it may import directly. It may also import
+# whatever those may import.
 BELOW = {
-    "core": set(),
-    "storage": {"core"},
-    "server": {"core", "storage"},
-    "client": {"core", "storage"},
-    "sim": {"core", "storage"},
+    "__main__": "cli",
+    "_compat": "cli",
+    "cli": "demo gateway bench testing integrations",
+    "demo": "console dynamo",
+    "console": "admin web",
+    "gateway": "web",
+    "bench": "dynamo datafiles",
+    "examples": "dynamo",
+    "testing": "sim bulk embedded",
+    "integrations": "embedded",
+    "dynamo": "collector embedded",  # the public API in `dynamo/__init__.py`
+    "collector": "client server",
+    "bulk": "admin datafiles server",
+    "embedded": "admin server",
+    "admin": "client",
+    "datafiles": "client",
+    "web": "client",
+    "sim": "storage",  # and the pure modules of the client
+    "server": "net storage",
+    "client": "net",
+    "net": "core",
+    "storage": "core",
+    "core": "",
 }
-# `dynamo.sim.Ring` is re-exported from `dynamo.testing`, and imported only on first use.
-OFFERED = ("dynamo.sim", "dynamo.testing")
-# Selects compiled modules or their sources. It has no project imports, so any layer may use it.
-SOURCES = "dynamo.sources"
+# Modules without project imports, which every layer but the core may use.
+LEAVES = ("dynamo.sources", "dynamo.textfile")
+# The import hooks load the aliases when an old path or name is used.
+HOOK = ("dynamo", "dynamo._compat.moved")
+# Runs real clients on a simulated ring, so it needs threads and the whole client.
+HARNESS = "dynamo.sim.harness"
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
 FARM = "dynamo.sim.campaigns.farm"
-ZMQ_AT_HOME = ("dynamo.client", "dynamo.server", "bench")
+ZMQ_USERS = ("dynamo.client", "dynamo.server", "dynamo.admin.transport", "bench")
+TERMINAL_USERS = {"click": ("cli",), "rich": ("cli", "demo")}
 # Packages whose subpackages form layers, listed from top to bottom in `PACKAGES`. Their top-level
 # modules rank above the subpackages, except for FOUNDATIONS, which rank below them.
-ROOMS = {
-    room.__name__: room.PACKAGES for room in (dynamo.cli, dynamo.client, dynamo.core, dynamo.sim)
+LAYERED = {
+    package.__name__: package.PACKAGES
+    for package in (dynamo.cli, dynamo.client, dynamo.core, dynamo.sim)
 }
 FOUNDATIONS = {
     "dynamo.core.version",
     "dynamo.client.traces",
     *(f"dynamo.client.{name}" for name in ("deadlines", "errors", "merge", "options", "origin")),
+    *("dynamo.client.formatting", "dynamo.client.parsing"),
 }
 
 FUNCTION_LINES_MAX = 70
@@ -80,12 +104,30 @@ Sources = Mapping[str, str]  # dotted module name -> text
 
 
 def read_sources(*folders: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+    sources: dict[str, str] = {}
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
             parts = path.relative_to(ROOT).with_suffix("").parts
-            found[".".join(parts).removesuffix(".__init__")] = path.read_text("utf-8")
-    return found
+            sources[".".join(parts).removesuffix(".__init__")] = path.read_text("utf-8")
+    return sources
+
+
+@cache
+def nodes_of(text: str) -> list[ast.AST]:
+    """Return all nodes of the text's syntax tree. Each text is parsed once."""
+    return list(ast.walk(ast.parse(text)))
+
+
+@cache
+def import_nodes(text: str) -> list[ast.AST]:
+    return [node for node in nodes_of(text) if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _release_syntax_trees() -> Iterator[None]:
+    yield
+    nodes_of.cache_clear()
+    import_nodes.cache_clear()
 
 
 PRODUCT = read_sources("dynamo")
@@ -101,7 +143,7 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
     `from package import name` counts as an import of package.name if that module exists.
     """
     package = name if any(other.startswith(name + ".") for other in modules) else None
-    for node in ast.walk(ast.parse(text)):
+    for node in import_nodes(text):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -118,9 +160,14 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
 
 
 def layer(name: str) -> str:
-    """Return the module's layer: core, storage, server, client, sim, or "top" for the rest."""
-    parts = name.split(".")
-    return parts[1] if len(parts) > 1 and parts[1] in BELOW else "top"
+    """Return the top-level package or module of `dynamo` that contains the module."""
+    return name.split(".")[:2][-1]
+
+
+def layers_below(name: str) -> set[str]:
+    """Return every layer that this layer may import. A layer that `BELOW` lacks may import none."""
+    direct = BELOW.get(name, "").split()
+    return {*direct, *(lower for other in direct for lower in layers_below(other))}
 
 
 def closure(name: str, modules: Sources) -> set[str]:
@@ -147,14 +194,14 @@ def upward_imports(modules: Sources) -> list[str]:
     for name, text in modules.items():
         mine = layer(name)
         for line, other in imports(name, text, modules):
-            if other.split(".")[0] != "dynamo" or other == SOURCES or mine == "top":
-                continue
             theirs = layer(other)
-            if theirs == mine or theirs in BELOW[mine]:
+            if other.split(".")[0] != "dynamo" or theirs == mine or theirs in layers_below(mine):
                 continue
-            if (mine, theirs) == ("sim", "client") and pure(other, modules):
+            if (other in LEAVES and mine != "core") or (name, other) == HOOK:
                 continue
-            if (name, other) == OFFERED:
+            if (mine, theirs) == ("sim", "client") and (
+                name.startswith(HARNESS) or pure(other, modules)
+            ):
                 continue
             bad.append(f"{name}:{line}: {mine} imports {other}")
     return bad
@@ -174,23 +221,33 @@ def foreign_imports_in_core(modules: Sources) -> list[str]:
 
 
 def world_in_simulator(modules: Sources) -> list[str]:
-    """Find simulator imports of WORLD modules or of FARM, which itself is exempt."""
+    """Find simulator imports of WORLD modules or of FARM. FARM and HARNESS are exempt."""
     return [
         f"{name}:{line}: the simulator imports {other}"
         for name, text in modules.items()
-        if layer(name) == "sim" and name != FARM
+        if layer(name) == "sim" and not name.startswith((FARM, HARNESS))
         for line, other in imports(name, text, modules)
         if other.split(".")[0] in WORLD or other == FARM
     ]
 
 
-def zmq_away_from_home(modules: Sources) -> list[str]:
+def misplaced_zmq_imports(modules: Sources) -> list[str]:
     return [
         f"{name}:{line}: imports {other}"
         for name, text in modules.items()
-        if not name.startswith(ZMQ_AT_HOME)
+        if not name.startswith(ZMQ_USERS)
         for line, other in imports(name, text, modules)
         if other.split(".")[0] == "zmq"
+    ]
+
+
+def misplaced_terminal_imports(modules: Sources) -> list[str]:
+    """Find imports of click and rich below the layers that own the terminal."""
+    return [
+        f"{name}:{line}: imports {other}"
+        for name, text in modules.items()
+        for line, other in imports(name, text, modules)
+        if layer(name) not in TERMINAL_USERS.get(other.split(".")[0], (layer(name),))
     ]
 
 
@@ -207,17 +264,17 @@ def for_types(text: str) -> set[int]:
     """Return the line numbers of the imports under `if TYPE_CHECKING`."""
     return {
         inner.lineno
-        for node in ast.walk(ast.parse(text))
+        for node in nodes_of(text)
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
         for inner in ast.walk(node)
         if isinstance(inner, ast.Import | ast.ImportFrom)
     }
 
 
-def upward_imports_in_rooms(modules: Sources) -> list[str]:
-    """Find imports that point up between the layered subpackages of a package in ROOMS."""
+def upward_imports_in_packages(modules: Sources) -> list[str]:
+    """Find imports that point up between the layered subpackages of a package in LAYERED."""
 
-    def floor(name: str, packages: tuple[str, ...]) -> int:
+    def rank(name: str, packages: tuple[str, ...]) -> int:
         top = name.split(".")[2]
         if top in packages:
             return packages.index(top)
@@ -225,35 +282,31 @@ def upward_imports_in_rooms(modules: Sources) -> list[str]:
 
     bad = []
     for name, text in modules.items():
-        room = ".".join(name.split(".")[:2])
-        if name == room or room not in ROOMS:
+        package = ".".join(name.split(".")[:2])
+        if name == package or package not in LAYERED:
             continue
-        mine = floor(name, ROOMS[room])
+        mine = rank(name, LAYERED[package])
         bad += [
             f"{name}:{line}: imports {other}"
             for line, other in imports(name, text, modules)
-            if other.startswith(f"{room}.") and floor(other, ROOMS[room]) < mine
+            if other.startswith(f"{package}.") and rank(other, LAYERED[package]) < mine
             # In the core, even type-only imports must not point up.
-            if room == "dynamo.core" or line not in for_types(text)
+            if package == "dynamo.core" or line not in for_types(text)
         ]
     return bad
 
 
-def cycles_in_core(modules: Sources) -> list[str]:
+def import_cycles(modules: Sources) -> list[str]:
+    """Find a cycle of imports, counting lazy and type-only imports too."""
     graph = {
-        name: {o for _, o in imports(name, text, modules) if layer(o) == "core" and o in modules}
+        name: {other for _, other in imports(name, text, modules) if (name, other) != HOOK} - {name}
         for name, text in modules.items()
-        if layer(name) == "core"
     }
-    bad = []
-    while graph:
-        leaves = [name for name, others in graph.items() if not others & graph.keys()]
-        if not leaves:
-            bad.append("modules import each other: " + ", ".join(sorted(graph)))
-            break
-        for name in leaves:
-            del graph[name]
-    return bad
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return ["modules import each other: " + " <- ".join(error.args[1])]
+    return []
 
 
 # --- Determinism in the core and the simulator ------------------------------------------------
@@ -292,7 +345,7 @@ def iterated(node: ast.AST) -> list[ast.expr]:
     return []
 
 
-def chance(node: ast.AST) -> str:
+def nondeterminism(node: ast.AST) -> str:
     """Return the reason why this node's result can differ between processes, or ""."""
     if isinstance(node, ast.ImportFrom) and node.module == "random":
         names = [alias.name for alias in node.names if alias.name != "Random"]
@@ -309,13 +362,13 @@ def chance(node: ast.AST) -> str:
     return "iteration over a set" if any(is_set(part) for part in iterated(node)) else ""
 
 
-def undetermined(modules: Sources) -> list[str]:
+def nondeterministic_code(modules: Sources) -> list[str]:
     bad = []
     for name, text in modules.items():
-        if layer(name) not in ("core", "sim"):
+        if layer(name) not in ("core", "sim") or name.startswith(HARNESS):
             continue
-        for node in ast.walk(ast.parse(text)):
-            if what := chance(node):
+        for node in nodes_of(text):
+            if what := nondeterminism(node):
                 bad.append(f"{name}:{getattr(node, 'lineno', '?')}: {what}")
     return bad
 
@@ -326,7 +379,7 @@ def undetermined(modules: Sources) -> list[str]:
 def long_functions(modules: Sources) -> list[str]:
     bad = []
     for name, text in modules.items():
-        for node in ast.walk(ast.parse(text)):
+        for node in nodes_of(text):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 lines = (node.end_lineno or 0) - node.lineno + 1
                 if lines > FUNCTION_LINES_MAX:
@@ -372,7 +425,7 @@ def settings_twice(setup_cfg: str, pyproject: str) -> list[str]:
     return bad + [f"{tool} is configured in both files" for tool in sorted(here & there.keys())]
 
 
-def strangers(tracked: list[str]) -> list[str]:
+def unexpected_entries(tracked: list[str]) -> list[str]:
     return sorted({path.split("/")[0] for path in tracked} - TOP_LEVEL)
 
 
@@ -385,11 +438,12 @@ def strangers(tracked: list[str]) -> list[str]:
         upward_imports,
         foreign_imports_in_core,
         world_in_simulator,
-        zmq_away_from_home,
+        misplaced_zmq_imports,
+        misplaced_terminal_imports,
         pickle_imports,
-        cycles_in_core,
-        upward_imports_in_rooms,
-        undetermined,
+        import_cycles,
+        upward_imports_in_packages,
+        nondeterministic_code,
         long_functions,
     ],
 )
@@ -417,7 +471,7 @@ def test_nothing_unexpected_at_the_top_level() -> None:
         pytest.skip("not a git checkout")
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
     assert listed.returncode == 0, listed.stderr
-    assert strangers(listed.stdout.splitlines()) == []
+    assert unexpected_entries(listed.stdout.splitlines()) == []
 
 
 # --- Each rule can fail -----------------------------------------------------------------------
@@ -432,8 +486,10 @@ SMALL = {
     "dynamo.client.session": "from dynamo.core.a import x\n",
     "dynamo.client.blocking": "import time\nimport zmq\nfrom dynamo.client import session\n",
     "dynamo.server": "import zmq\nimport dynamo.storage\n",
-    "dynamo.sim": "from dynamo.client import session\nfrom dynamo.testing import Ring\n",
-    "dynamo.local": "from dynamo import server, client\n",
+    "dynamo.sim": "from dynamo.client import session\n",
+    "dynamo.sim.harness": "import threading\nfrom dynamo.client import blocking\n",
+    "dynamo.embedded": "from dynamo import server, client\n",
+    "dynamo.cli": "import click\nfrom dynamo import embedded\n",
 }
 
 
@@ -443,10 +499,10 @@ SMALL = {
         upward_imports,
         foreign_imports_in_core,
         world_in_simulator,
-        zmq_away_from_home,
-        cycles_in_core,
-        upward_imports_in_rooms,
-        undetermined,
+        misplaced_zmq_imports,
+        import_cycles,
+        upward_imports_in_packages,
+        nondeterministic_code,
     ],
 )
 def test_a_small_tidy_project_passes(rule: Callable[[Sources], list[str]]) -> None:
@@ -463,10 +519,21 @@ def test_a_small_tidy_project_passes(rule: Callable[[Sources], list[str]]) -> No
         ("dynamo.storage", "from dynamo.client import session"),
         ("dynamo.client.session", "from ..server import x"),
         ("dynamo.server", "from dynamo.client.session import x"),
-        ("dynamo.server", "import dynamo.local"),
+        ("dynamo.server", "import dynamo.embedded"),
         ("dynamo.sim", "from dynamo.client import blocking"),
         ("dynamo.sim", "import dynamo.server"),
-        ("dynamo.sim.world", "from dynamo.testing import Ring"),
+        ("dynamo.sim", "from dynamo.testing import Ring"),
+        ("dynamo.sim.harness", "from dynamo.testing import Ring"),
+        ("dynamo.client.session", "import dynamo.storage"),
+        ("dynamo.admin", "import dynamo.server"),
+        ("dynamo.gateway", "import dynamo.admin"),
+        ("dynamo.core.b", "import dynamo.textfile"),
+        ("dynamo.unlisted", "import dynamo.core"),
+        ("dynamo.cli", "import dynamo._compat.legacy"),
+        *(
+            (f"dynamo.{name}", "import dynamo.cli")
+            for name in sorted(layers_below("cli") - {"dynamo"})
+        ),
     ],
 )
 def test_an_import_that_points_up_or_sideways_is_found(name: str, text: str) -> None:
@@ -485,17 +552,17 @@ def test_an_import_that_points_up_or_sideways_is_found(name: str, text: str) -> 
     ],
 )
 def test_a_package_that_imports_from_one_above_it_is_found(below: str, above: str) -> None:
-    assert upward_imports_in_rooms({below: f"from {above} import X"}) == [
+    assert upward_imports_in_packages({below: f"from {above} import X"}) == [
         f"{below}:1: imports {above}"
     ]
-    assert upward_imports_in_rooms({above: f"from {below} import X"}) == []
+    assert upward_imports_in_packages({above: f"from {below} import X"}) == []
 
 
 def test_only_in_the_core_a_type_from_above_counts() -> None:
     text = "if TYPE_CHECKING:\n    from dynamo.{} import X\nfrom typing import Any"
     world, writes = text.format("sim.cluster.world"), text.format("core.coordinator.writes")
-    assert upward_imports_in_rooms({"dynamo.sim.checkers.checker": world}) == []
-    assert upward_imports_in_rooms({"dynamo.core.rows.replica": writes})
+    assert upward_imports_in_packages({"dynamo.sim.checkers.checker": world}) == []
+    assert upward_imports_in_packages({"dynamo.core.rows.replica": writes})
 
 
 @pytest.mark.parametrize("module", ["time", "os.path", "zmq", "logging", "requests", "rocksdict"])
@@ -520,11 +587,19 @@ def test_a_session_that_reads_the_clock_through_a_neighbour_is_found() -> None:
 
 
 def test_zmq_in_the_storage_is_found() -> None:
-    assert zmq_away_from_home(SMALL | {"dynamo.storage": "from zmq import Context"})
+    assert misplaced_zmq_imports(SMALL | {"dynamo.storage": "from zmq import Context"})
 
 
-def test_an_import_cycle_in_the_core_is_found() -> None:
-    assert cycles_in_core(SMALL | {"dynamo.core.b": "from dynamo.core.a import x"})
+@pytest.mark.parametrize("guard", ["", "if TYPE_CHECKING:\n    ", "def f():\n    "])
+def test_an_import_cycle_is_found(guard: str) -> None:
+    text = f"{guard}from dynamo.client import blocking"
+    assert import_cycles(SMALL | {"dynamo.client.session": text})
+
+
+@pytest.mark.parametrize("text", ["import click", "from rich.table import Table"])
+def test_terminal_code_in_the_admin_package_is_found(text: str) -> None:
+    assert misplaced_terminal_imports({"dynamo.admin.client": text})
+    assert not misplaced_terminal_imports({"dynamo.cli.main": text})
 
 
 @pytest.mark.parametrize("text", ["import pickle", "from shelve import open", "import marshal"])
@@ -553,14 +628,14 @@ def test_pickles_are_found_anywhere(text: str) -> None:
     ],
 )
 def test_what_differs_from_process_to_process_is_found(text: str) -> None:
-    assert undetermined({"dynamo.core.b": text})
-    assert undetermined({"dynamo.sim.world": text})
-    assert not undetermined({"dynamo.server.loop": text})
+    assert nondeterministic_code({"dynamo.core.b": text})
+    assert nondeterministic_code({"dynamo.sim.world": text})
+    assert not nondeterministic_code({"dynamo.server.loop": text})
 
 
 def test_ordered_and_order_free_uses_of_sets_are_allowed() -> None:
     text = "sorted(set(y))\nlen({1})\nx in {1, 2}\nmax(set(y))\nimport random\nrandom.Random(7)\n"
-    assert undetermined({"dynamo.core.b": text}) == []
+    assert nondeterministic_code({"dynamo.core.b": text}) == []
 
 
 def test_a_function_of_71_lines_is_found() -> None:
@@ -587,4 +662,4 @@ def test_settings_in_the_wrong_or_in_both_files_are_found() -> None:
 
 
 def test_a_new_file_at_the_top_level_is_found() -> None:
-    assert strangers(["dynamo/a.py", "Makefile", "docs/x.md"]) == ["Makefile", "docs"]
+    assert unexpected_entries(["dynamo/a.py", "Makefile", "docs/x.md"]) == ["Makefile", "docs"]
