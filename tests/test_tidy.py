@@ -44,8 +44,8 @@ WORLD = {
     *("ssl", "tempfile", "shutil", "pathlib"),
 }
 PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpickle"}
-# The layers from top to bottom, each with the layers that it may import directly. It may also import
-# whatever those may import.
+# The layers from top to bottom, each with the layers that it may import directly. It may also
+# import whatever those may import.
 BELOW = {
     "__main__": "cli",
     "_compat": "cli",

@@ -1,1 +1,1 @@
-"""Repairs corrupt RocksDB files. Start reading at `database`."""
+"""Repairs corrupt RocksDB files. Start reading at `blocks`."""
