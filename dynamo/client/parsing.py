@@ -1,16 +1,19 @@
-"""Parses keys as `formatting` writes them. Each function raises ValueError for invalid text."""
+"""Parses keys, durations and consistency levels. Invalid text raises ValueError."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 import contextlib
+import re
 from typing import TYPE_CHECKING
 
 from dynamo.client.formatting import BASE64, INTEGER, TEXT, TIME, escaped
 
 if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey
+
+UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 def parse_key(text: str) -> str | bytes:
@@ -44,3 +47,24 @@ def parse_sort_key(text: str) -> SortKey:
         f"{escaped(text)} is not an integer such as int:17, or a time with a zone such as "
         f"time:2026-12-01T09:30Z; to use it as a literal key, write text:{escaped(text)}"
     )
+
+
+def parse_duration(text: str) -> float:
+    """Parse a positive duration such as 2, 500ms or 1m, and return it in seconds."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?|\.\d+)([a-z]*)", text)
+    if not match or match[2] not in UNITS_S or float(match[1]) <= 0:
+        raise ValueError(
+            f"{text!r} is not a positive duration: use a value such as 2, 500ms, 2s or 1m"
+        )
+    return float(match[1]) * UNITS_S[match[2]]
+
+
+def parse_level(text: str) -> int | str:
+    """Parse a consistency level: a number of replicas, or one, quorum or all."""
+    if text in ("one", "quorum", "all"):
+        return text
+    if not (text.isascii() and text.isdigit()) or int(text) < 1:
+        raise ValueError(
+            f"{text!r} is not a consistency level: use a positive number, quorum or all"
+        )
+    return int(text)

@@ -8,12 +8,12 @@ from typing import NamedTuple
 import msgspec
 from starlette.responses import Response
 
-from dynamo.cli.common.key_types import resembles_number
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.results import Entry, Written, etag_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.deadlines import deadline
 from dynamo.client.errors import PreconditionFailed
+from dynamo.client.key_types import resembles_number
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import conditions, values
 from dynamo.gateway.call import Call

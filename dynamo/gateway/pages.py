@@ -11,7 +11,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from dynamo.cli.common import key_types
+from dynamo.client import key_types
 from dynamo.client.calls.ranges import encoded, span_of
 from dynamo.client.calls.results import Entry
 from dynamo.client.causality.context import from_text, to_text

@@ -8,10 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-import click
-
-from dynamo.cli.common.shared import DURATION
-from dynamo.cli.common.shared import Level as LevelType
+from dynamo.client.parsing import parse_duration, parse_level
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import limits
@@ -52,8 +49,8 @@ def _word(words: list[str], description: str) -> Parameter:
 
 def _level(description: str) -> Parameter:
     def parse(raw: bytes) -> int | str:
-        with suppress(click.BadParameter, ValueError):
-            level = LevelType().convert(raw.decode("ascii"), None, None)
+        with suppress(ValueError):
+            level = parse_level(raw.decode("ascii"))
             if isinstance(level, str) or level <= limits.LEVEL_MAX:
                 return level
         raise ValueError("a number of replicas, one, quorum or all")
@@ -65,8 +62,8 @@ def _level(description: str) -> Parameter:
 def _duration(description: str, most_s: int) -> Parameter:
     def parse(raw: bytes) -> float:
         try:
-            seconds = DURATION.convert(raw.decode("ascii"), None, None)
-        except (click.BadParameter, ValueError):
+            seconds = parse_duration(raw.decode("ascii"))
+        except ValueError:
             raise ValueError("a positive duration such as 500ms, 30s, 5m, 1h or 7d") from None
         if seconds > most_s:
             raise ValueError(f"at most {most_s}s")

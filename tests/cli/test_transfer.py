@@ -233,7 +233,7 @@ def test_an_export_holds_every_bucket_and_goes_into_another_cluster_unchanged(si
     # A different secret makes a different cluster, in which the contexts are invalid.
     with SimRing(nodes=3, seed=2) as other, other.client() as kv:
         for host in other.world.hosts.values():
-            host.node.requests.secret = b"another secret, of another ring."
+            host.node.visibility.secret = b"another secret, of another ring."
         load = take(kv, *lines)
         assert load.same_cluster is False
         assert load.outcomes == {"written": len(lines)}

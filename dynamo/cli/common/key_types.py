@@ -6,22 +6,20 @@ argument must not depend on the data.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
 from dynamo.cli.common import show
 from dynamo.client.formatting import key_text
+from dynamo.client.key_types import NAMES, TEXT, resembles_number, type_of
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
-    from dynamo.cli.common.shared import Shell
+    from dynamo.client.api.blocking import Bucket
 
-INTEGER, DATETIME, TEXT = range(3)  # in sort order
-NAMES = ("integer", "datetime", "text")
 _ADVICE = (
     "Write an integer as int:17",
     "Write a datetime as time:2026-12-01T09:30Z",
@@ -29,16 +27,18 @@ _ADVICE = (
 )
 
 
-def type_of(key: SortKey) -> int:
-    return TEXT if isinstance(key, str | bytes) else INTEGER if isinstance(key, int) else DATETIME
+class _Shell(Protocol):
+    """The members of `shared.Shell` that the warnings use. `shared` imports this module."""
+
+    json: bool
+    bucket_name: str | None
+
+    def bucket(self, name: str | None) -> Bucket[Any]: ...
+
+    def say(self, what: object) -> None: ...
 
 
-def resembles_number(key: SortKey) -> bool:
-    """Whether a key is text that starts like an integer or a date."""
-    return isinstance(key, str) and re.match(r"[-+]?[0-9]", key) is not None
-
-
-def warn_of_keys(shell: Shell) -> None:
+def warn_of_keys(shell: _Shell) -> None:
     """Check the keys and prefixes that resemble numbers, in a command that has --group."""
     context = click.get_current_context()
     keys: list[SortKey] = []
@@ -51,7 +51,7 @@ def warn_of_keys(shell: Shell) -> None:
         warn(shell, bucket, keys)
 
 
-def warn(shell: Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
+def warn(shell: _Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
     """Print and return a warning about the first key that has the wrong type, or return ""."""
     from dynamo.client.api.raw import lenient
     from dynamo.client.errors import DynamoError
