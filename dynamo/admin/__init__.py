@@ -1,1 +1,53 @@
-"""Status, health checks and ring changes."""
+"""Monitor and change a running ring from Python.
+
+    import dynamo.admin
+
+    with dynamo.admin.connect("dynamo://db1:7001") as admin:
+        for node in admin.status().nodes:
+            print(node.name, node.state)
+        admin.leave("n4")
+        admin.commit(admin.plan(), wait=600)
+        assert admin.health(wait=60).ok
+
+See help(dynamo.admin.AdminClient) for the methods, and docs/admin.md for the manual. Only the names
+in `__all__` are public. The modules are internal, and are shared by the command line and the web
+console. They never print, prompt or exit.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from dynamo.admin.client import AdminClient, connect
+    from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+    from dynamo.admin.progress import ProgressReport
+
+__all__ = [
+    "AdminClient",
+    "ProgressReport",
+    "Refused",
+    "TaskEnded",
+    "Unfinished",
+    "Unhealthy",
+    "connect",
+]
+
+# Imported on first use, because every command imports this package.
+_MODULES = {
+    "client": ("AdminClient", "connect"),
+    "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
+    "progress": ("ProgressReport",),
+}
+
+
+def __getattr__(name: str) -> Any:
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(import_module(f"{__name__}.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted(__all__)

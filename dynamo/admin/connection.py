@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo.admin import suggest
+from dynamo.client.errors import ClientClosed, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
@@ -18,7 +20,6 @@ from dynamo.net.addresses import Address
 if TYPE_CHECKING:
     from dynamo.admin.transport import AdminTransport, Pin
     from dynamo.client.api.blocking import Client
-    from dynamo.client.errors import ConnectionFailed
     from dynamo.client.options import Options
     from dynamo.client.protocol.other_rings import RingId
     from dynamo.core.base.messages import RingIs
@@ -43,9 +44,11 @@ class Topology(NamedTuple):
 class AdminConnection:
     """The connection to one ring. It stays with the first ring that responds."""
 
-    def __init__(self, url: str | None, timeout: float | None) -> None:
+    def __init__(self, url: str | None, timeout: float | None, key: str | None = None) -> None:
         self.url = url
         self.timeout = timeout
+        self.key = key  # the access key file, if it overrides the URL and DYNAMO_KEY
+        self._closed = False
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
         self._transport: AdminTransport | None = None
@@ -53,21 +56,31 @@ class AdminConnection:
         self._ring_id: RingId | None = None  # the first ring that responded
 
     def close(self) -> None:
-        """Close the clients that `client` has returned."""
+        """Close the clients that `client` has returned, and reject further requests."""
+        self._closed = True
         self._open.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClientClosed("the admin client is closed")
+
+    def suggestions(self) -> AbstractContextManager[None]:
+        """Return a context in which suggested commands name this ring and its access key."""
+        return suggest.targeting(self.url, self.key)
 
     def options(self, **options: Any) -> Options:
         """Resolve and validate the connection options."""
         from dynamo.client.options import resolve
 
-        return resolve(self.url, os.environ, options)
+        return resolve(self.url, os.environ, {"key": self.key} | options)
 
     def client(self, **options: Any) -> Client:
         """A client of the ring, closed with this connection. It never switches rings."""
         from dynamo.client.api.blocking import connect
 
+        self._check_open()
         self._locate()
-        options.setdefault("timeout", self.timeout)
+        options = {"timeout": self.timeout, "key": self.key} | options
         client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
         if self._ring_id is not None:
             client._core.engine.ring_id = self._ring_id
@@ -76,6 +89,7 @@ class AdminConnection:
     @property
     def transport(self) -> AdminTransport:
         """The client for administrative requests to individual nodes."""
+        self._check_open()
         if self._transport is None:
             from dynamo.admin.transport import AdminTransport, Pin
             from dynamo.client.drivers.sockets import read_key
@@ -119,8 +133,6 @@ class AdminConnection:
 
     def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
         """Ask all these nodes, because the first to respond has not received the ring yet."""
-        from dynamo.client.errors import ConnectionFailed
-
         views = self.transport.status(nodes, reports.MEMBERS, self.query_timeout)
         for name in views:
             ring: RingIs | None = self.transport.ring({name: nodes[name]}, self.query_timeout).get(
@@ -147,8 +159,6 @@ class AdminConnection:
 
     def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
         """Build the error to raise when none of these nodes responded."""
-        from dynamo.client.errors import ConnectionFailed
-
         silent = f"no response within {self.query_timeout:g} s"
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
@@ -175,8 +185,6 @@ class AdminConnection:
 
 
 def _wrong_ring(addresses: str) -> Exception:
-    from dynamo.client.errors import WrongRing
-
     return WrongRing(
         f"another ring responds at {addresses}: the ring may have been recreated since this "
         "command started",

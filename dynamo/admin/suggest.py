@@ -1,4 +1,4 @@
-"""Builds every command that the CLI suggests, so that it can be pasted into a shell.
+"""Builds every command that a message suggests, so that it can be pasted into a shell.
 
     suggest.command("resolve", suggest.key(key), pick=1)
     dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
@@ -14,7 +14,10 @@ import os
 import re
 import sys
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 from urllib.parse import quote
 
@@ -48,6 +51,29 @@ class Invocation(Protocol):
 
 
 running: ContextVar[Invocation | None] = ContextVar("running", default=None)
+
+
+@dataclass
+class _ApiCall:
+    """The `Invocation` of a call that is not made by a command."""
+
+    url: str | None
+    bucket_name: str | None = None
+    group: str | bytes | None = None
+
+
+@contextmanager
+def targeting(url: str | None, key_file: str | None) -> Iterator[None]:
+    """Suggest commands for this ring and access key, unless a command is running."""
+    if url and key_file:
+        address, _, query = url.partition("?")
+        others = [option for option in query.split("&") if option and not option.startswith("key=")]
+        url = f"{address}?{'&'.join([*others, f'key={quote(os.fsencode(key_file))}'])}"
+    token = running.set(running.get() or _ApiCall(url))
+    try:
+        yield
+    finally:
+        running.reset(token)
 
 
 def command(name: str, /, *arguments: object, **options: object) -> str:

@@ -18,9 +18,10 @@ from typing import Any, NamedTuple, cast, overload
 import msgspec
 import zmq
 
+from dynamo.client.errors import AccessDenied
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from dynamo.core.base.frames import decode_frame, encode_frame, frame_tag
+from dynamo.core.base.frames import NO_TAG, decode_frame, encode_frame, frame_tag
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
@@ -31,7 +32,6 @@ REQ = 1
 AGAIN_S, REFUSED_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 NAMES_MS, NAMES_AGE_MS = 10, 10_000
-NO_TAG = bytes(8)
 
 
 # By process id, so that each fork has its own.
@@ -48,7 +48,7 @@ def _context() -> zmq.Context[zmq.Socket[bytes]]:
     return _contexts.get(mine) or _contexts.setdefault(mine, zmq.Context())
 
 
-class Denied(Exception):
+class Denied(AccessDenied):
     """A node denied the request. The message gives its reason."""
 
 

@@ -105,13 +105,12 @@ def _dispatch(args: list[str]) -> int:
 
 def foreseen(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
-    from dynamo.admin.transport import Denied
     from dynamo.client.errors import DynamoError
     from dynamo.net.key_files import SecretFileError
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError
 
-    of_nodes = ConfigError | Denied | SecretFileError | StoreError
+    of_nodes = ConfigError | SecretFileError | StoreError
     return isinstance(error, DynamoError | click.ClickException | OSError | of_nodes)
 
 

@@ -20,7 +20,6 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from dynamo.admin import suggest
-from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import AccessDenied, DynamoError
@@ -117,7 +116,7 @@ def _api(
         suggest.running.set(shell)
         try:
             return json_response(handler(request))
-        except (Denied, AccessDenied) as error:
+        except AccessDenied as error:
             raise HttpError(403, str(error), error="Denied") from error
         except DynamoError as error:
             status = 400 if exits.of_error(error) == exits.USAGE else 503

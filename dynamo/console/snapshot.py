@@ -13,7 +13,7 @@ from dynamo.admin.health.findings import LEVELS, Facts, Finding
 from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.survey import Survey
-from dynamo.cli.change.transfers import transfer_rows
+from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.monitor import status
 from dynamo.cli.monitor.links import link_cell
 from dynamo.client.formatting import natural_order

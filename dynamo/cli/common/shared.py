@@ -28,6 +28,7 @@ from dynamo.cli.common import key_types, show
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
+    from dynamo.admin.client import AdminClient
     from dynamo.admin.progress import ProgressCallback
     from dynamo.cli.common.progress import ProgressDisplay
     from dynamo.client.api.blocking import Bucket
@@ -42,7 +43,6 @@ class Shell:
     def __init__(self, as_json: bool, url: str | None, timeout: float | None) -> None:
         self.json = as_json
         self.connection: AdminConnection = _DiscoveringConnection(self, url, timeout)
-        self.timeout = timeout
         self.command = ""  # as typed behind `dynamo`
         self.bucket_name: str | None = None  # from --bucket
         self.group: str | bytes | None = None  # from --group
@@ -51,6 +51,22 @@ class Shell:
     def url(self) -> str | None:
         """The URL of the ring: as given, or as discovered."""
         return self.connection.url
+
+    @property
+    def timeout(self) -> float | None:
+        """The value of --timeout. Setting it also changes the timeout of node queries."""
+        return self.connection.timeout
+
+    @timeout.setter
+    def timeout(self, seconds: float | None) -> None:
+        self.connection.timeout = seconds
+
+    @functools.cached_property
+    def admin(self) -> AdminClient:
+        """The admin API, on this command's connection."""
+        from dynamo.admin.client import AdminClient
+
+        return AdminClient(self.connection)
 
     def __enter__(self) -> Self:
         return self
