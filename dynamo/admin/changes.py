@@ -1,0 +1,231 @@
+"""Sends CHANGE requests to a node, and stages, plans and commits membership changes.
+
+Successive requests use the same node: the first by name that responds, serves requests and reaches
+a majority. Changes spread by gossip, so a `plan` sent to another node right after `join` might find
+nothing staged. An isolated node is avoided because it considers the others down and might advise
+removing them, which is irreversible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from difflib import get_close_matches
+from typing import Any, NamedTuple, cast
+
+from dynamo.admin import suggest
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, Unfinished, Unhealthy
+from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
+from dynamo.admin.survey import FIRST_ROUND_S
+from dynamo.client.formatting import duration_text, join_words
+from dynamo.core.base import reports
+from dynamo.core.quorum import levels
+from dynamo.net.addresses import Address
+
+# The time limit for planning a change to a large ring.
+CHANGE_S = 10.0
+# The timeout and polling interval for discovering a newly started node.
+DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
+
+
+class ContactNode(NamedTuple):
+    """The node that receives a change, and its view of the membership."""
+
+    name: str
+    address: Address
+    view: reports.Members | None = None  # None if the node was chosen by name
+
+    @property
+    def members(self) -> dict[str, reports.Member]:
+        return {member["node"]: member for member in self.view["members"]} if self.view else {}
+
+    def knows(self, name: str) -> bool:
+        """Whether the name is that of a known node, and not only of a departed member."""
+        member = self.members.get(name)
+        if member is None:
+            return False
+        return member.get("can_rejoin", False) or member["status"] not in ("left", "removed")
+
+    @property
+    def members_up(self) -> int:
+        """The number of members that the node considers up, including itself."""
+        return sum(
+            member["state"] == "up" and member["status"] in ("in", "leaving")
+            for member in self.members.values()
+        )
+
+    @property
+    def staged(self) -> list[reports.StagedChange]:
+        return list(self.view["staged"]) if self.view else []
+
+
+def serving_nodes(
+    nodes: Mapping[str, Address], views: Mapping[str, reports.Members]
+) -> list[ContactNode]:
+    """Select the nodes whose membership view shows that they serve requests."""
+    return [
+        ContactNode(name, address, views[name])
+        for name, address in nodes.items()
+        if "members" in views.get(name, {}) and not views[name].get("closed")
+    ]
+
+
+def choose_contact(connection: AdminConnection) -> ContactNode:
+    """Choose the first serving member that reaches a majority, or else any serving member.
+
+    Tries twice, the second time with a longer timeout.
+    """
+    nodes, longest = connection.nodes(), connection.query_timeout
+    views: dict[str, reports.Members] = {}
+    for timeout in (min(FIRST_ROUND_S, longest), longest):
+        views = connection.transport.status(nodes, reports.MEMBERS, timeout)
+        serving = serving_nodes(nodes, views)
+        for contact in serving:
+            if contact.members_up >= levels.quorum(len(nodes)):
+                return contact
+        if serving and timeout == longest:
+            return serving[0]
+    for view in views.values():
+        if view.get("closed"):
+            raise Refused(view["closed"])
+    if views:
+        raise Unhealthy(
+            "no node returned membership details; the nodes may be running an older version"
+        )
+    raise Unhealthy(f"{join_words(nodes)} did not respond within {duration_text(longest)}")
+
+
+def await_discovery(
+    connection: AdminConnection, name: str, progress: ProgressCallback = ignore_progress
+) -> ContactNode:
+    """Like `choose_contact`, but wait until the ring has discovered the node `name`.
+
+    Scripts often run `join` right after starting the node. `progress` is called once, if there is
+    anything to wait for. If the node remains unknown, the contact refuses the change.
+    """
+    contact = choose_contact(connection)
+
+    def is_discovered() -> bool:
+        nonlocal contact
+        contact = choose_contact(connection)
+        return contact.knows(name)
+
+    if not contact.knows(name):
+        progress(ProgressReport("nodes discovered", 0, 1))
+        timeout = min(connection.timeout or DISCOVERY_S, DISCOVERY_S)
+        wait_until(is_discovered, timeout, DISCOVERY_POLL_S)
+    return contact
+
+
+def send_change(
+    connection: AdminConnection,
+    contact: ContactNode,
+    verb: reports.Query[reports.Reply],
+    body: Mapping[str, Any],
+) -> reports.Reply:
+    """Request a change and return the reply. Raises Refused with the node's error message."""
+    seconds = connection.timeout or CHANGE_S
+    response = connection.transport.change(contact.address, verb, body, seconds)
+    if response is None:
+        raise Unfinished(
+            f"{contact.name} did not respond within {duration_text(seconds)}: the change may have "
+            "been applied",
+            hint=f"Check with {suggest.command('cluster plan')} or {suggest.command('tasks')}",
+            maybe_applied=True,
+        )
+    accepted, reply = response
+    if not accepted:
+        raise Refused(
+            str(reply.get("error", "refused")), then=suggest.from_node(str(reply.get("try", "")))
+        )
+    return cast(reports.Reply, reply)
+
+
+def check_member(members: Collection[str], name: str) -> None:
+    """Raise Refused unless `name` is a member."""
+    if name not in members:
+        raise Refused(f"there is no member {name!r}; members: {join_words(members)}")
+
+
+def check_known(contact: ContactNode, name: str) -> None:
+    """Raise Refused unless the contact knows of a node `name`, whether or not it is a member."""
+    if name not in contact.members:
+        close = get_close_matches(name, contact.members, 1)
+        guess = f"did you mean {close[0]}?" if close else f"known: {', '.join(contact.members)}"
+        raise Refused(f"unknown node {name!r}; {guess}")
+
+
+# --- stage, plan and commit -----------------------------------------------------------------------
+
+
+def membership_change(verb: str, node: str, **options: str | int | None) -> reports.StagedChange:
+    """Build a change to stage, without the options that are unset."""
+    given = {name: value for name, value in options.items() if value}
+    return cast(reports.StagedChange, {"verb": verb, "node": node, **given})
+
+
+def describe_change(change: reports.StagedChange) -> str:
+    """Describe a staged change, such as "join n4" or "replace n2 by n6"."""
+    verb, node = change["verb"], change["node"]
+    weight = change.get("weight") or 1
+    text = f"{verb} {node}"
+    if verb == "replace":
+        text += f" by {change.get('by', '?')}"
+    elif verb == "reweight":
+        text += f" to {weight}"
+    elif verb == "join" and weight != 1:
+        text += f" with weight {weight}"
+    if change.get("force"):
+        text += ", abandoning its replicas"
+    if change.get("discard"):
+        text += ", discarding its data"
+    return text
+
+
+def stage_change(
+    connection: AdminConnection, contact: ContactNode, change: Mapping[str, Any]
+) -> list[reports.StagedChange]:
+    """Stage one change, and return all staged changes."""
+    return send_change(connection, contact, reports.STAGE, change)["staged"]
+
+
+def staged_for(contact: ContactNode, node: str) -> list[reports.StagedChange]:
+    """Return the changes staged for `node`, or all of them if it is ""."""
+    return [change for change in contact.staged if node in ("", change["node"])]
+
+
+def clear_staged(
+    connection: AdminConnection, contact: ContactNode, node: str = ""
+) -> list[reports.StagedChange]:
+    """Discard the change staged for `node`, or all changes, and return those that remain."""
+    reply = send_change(connection, contact, reports.CLEAR, {"node": node} if node else {})
+    return reply.get("staged", [])
+
+
+def fetch_plan(
+    connection: AdminConnection, contact: ContactNode, expected_id: str = ""
+) -> reports.Plan:
+    """Plan the staged changes. Raises Refused unless the plan's id starts with `expected_id`."""
+    plan = send_change(connection, contact, reports.PLAN, {})
+    if not plan["plan"].startswith(expected_id):
+        raise Refused(
+            f"the ring or the staged changes have changed since plan {expected_id}: nothing was "
+            "committed",
+            then=suggest.command("cluster plan"),
+        )
+    return plan
+
+
+def abandoned_nodes(plan: reports.Plan) -> list[str]:
+    """Return the nodes whose data a plan may lose. The operator must consent if there are any."""
+    if not plan.get("loss"):
+        return []
+    forced = [change["node"] for change in plan["staged"] if change.get("force")]
+    return forced or [change["node"] for change in plan["staged"]]
+
+
+def commit_plan(
+    connection: AdminConnection, contact: ContactNode, plan: reports.Plan
+) -> reports.Committed:
+    """Start a plan's task. The node refuses if the plan is out of date."""
+    return send_change(connection, contact, reports.COMMIT, {"plan": plan["plan"]})
