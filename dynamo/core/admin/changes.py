@@ -102,24 +102,6 @@ Verbs = dict[str, Callable[[Body], object]]
 class Changes:
     """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_decided",
-        "_detector",
-        "_due_ms",
-        "_hints",
-        "_outbox",
-        "_replica",
-        "_seen",
-        "_settled",
-        "_stats",
-        "_steady",
-        "_store",
-        "_turn",
-        "verbs",
-    )
-
     def __init__(
         self,
         cluster: ClusterState,

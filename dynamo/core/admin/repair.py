@@ -35,8 +35,6 @@ LOST_MAX = 1_000  # keys listed per reply
 class Repair:
     """Controls and statistics for anti-entropy and scrubbing."""
 
-    __slots__ = ("_exchange", "_gaps", "_me", "_replica", "_scrub", "_table", "_turn")
-
     def __init__(
         self, exchange: Exchange, scrub: Scrub, gaps: Gaps, replica: Replica, me: str, table: Table
     ) -> None:

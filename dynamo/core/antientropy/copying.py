@@ -62,8 +62,6 @@ class Copy:
 class Copies:
     """A node's partition transfers and their pending work."""
 
-    __slots__ = ("_asked", "_bucket", "_parked", "done", "of")
-
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms)
         self.of: dict[int, Copy] = {}

@@ -54,27 +54,6 @@ TAUGHT_MAX = 64  # maximum ownership records sent in reply to one response
 class Exchange:
     """Schedules and runs anti-entropy rounds."""
 
-    __slots__ = (
-        "_config",
-        "_detector",
-        "_due_ms",
-        "_followed",
-        "_me",
-        "_outbox",
-        "_peers",
-        "_replica",
-        "_reqs",
-        "_table",
-        "asked",
-        "copies",
-        "pace",
-        "peer_progress",
-        "ready",
-        "schedule",
-        "stats",
-        "sync_status",
-    )
-
     def __init__(
         self,
         config: Config,

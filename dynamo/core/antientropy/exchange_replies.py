@@ -49,8 +49,6 @@ def read_page(
 class ExchangeReplies:
     """Answers STATE, ROOTS, PARENTS and KEYS."""
 
-    __slots__ = ("_config", "_outbox", "_peer_progress", "_replica", "_sync_status")
-
     def __init__(
         self,
         config: Config,

@@ -84,21 +84,6 @@ _decode = msgspec.msgpack.Decoder(dict[int, Gap]).decode
 class Gaps:
     """Tracks a store's lost rows and their repair."""
 
-    __slots__ = (
-        "_cluster",
-        "_counting",
-        "_deletions",
-        "_exchange",
-        "_heard",
-        "_hints",
-        "_partitions",
-        "_replica",
-        "_starting",
-        "_store",
-        "_unowed",
-        "partition_ids",
-    )
-
     def __init__(
         self,
         cluster: ClusterState,

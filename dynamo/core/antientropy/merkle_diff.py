@@ -98,8 +98,6 @@ class PeerTimeouts:
     Otherwise a large value on a slow link would time out and be requested again forever.
     """
 
-    __slots__ = ("_given_up", "late")
-
     def __init__(self) -> None:
         self.late: dict[str, int] = {}  # peer -> number of consecutive late pages
         self._given_up: dict[int, None] = {}  # recent timed-out requests, still unanswered
@@ -122,8 +120,6 @@ class PeerTimeouts:
 
 class MerkleDiff:
     """The requesting side of a tree walk. `exchange_replies` responds."""
-
-    __slots__ = ("_config", "_heard", "_outbox", "_replica", "_table", "stats")
 
     def __init__(
         self,

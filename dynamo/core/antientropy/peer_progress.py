@@ -66,8 +66,6 @@ def partners(register: Ownership) -> tuple[str, ...]:
 class PeerProgress:
     """The sync state of every peer that shares a partition with this node."""
 
-    __slots__ = ("_me", "_trees", "_turn", "has_work", "peers")
-
     def __init__(self, me: str, trees: Trees, turn: Turn) -> None:
         self._turn = turn
         self._me = me
@@ -159,8 +157,6 @@ class Asked:
     Several are kept per peer. Otherwise a peer slower than the request interval could never
     complete a sync.
     """
-
-    __slots__ = ("_sent",)
 
     def __init__(self) -> None:
         # peer -> request -> (partitions, whether to repair without confirmation)

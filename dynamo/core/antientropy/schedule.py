@@ -31,23 +31,6 @@ from dynamo.core.safety.sync_status import SyncStatus
 class Schedule:
     """A node's in-flight and queued tree walks."""
 
-    __slots__ = (
-        "_config",
-        "_copies",
-        "_detector",
-        "_pace",
-        "_patience",
-        "_peer_progress",
-        "_peers",
-        "_reqs",
-        "_resting",
-        "_silent",
-        "_sync_status",
-        "_under_way",
-        "_walks",
-        "stats",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -180,8 +180,6 @@ class Ages:
     MOMENT_MS = 100  # frames that arrive closer together count as one moment
     MOMENTS_MIN = 8  # consecutive moments with only late frames before a reset
 
-    __slots__ = ("_base", "_limit")
-
     def __init__(self, limit: int = 10_000) -> None:
         self._base: OrderedDict[tuple[str, int], _Offset] = OrderedDict()
         self._limit = limit

@@ -34,8 +34,6 @@ SLOWEST = 16.0
 class TokenBucket:
     """A token bucket of bytes, which one page may overdraw."""
 
-    __slots__ = ("_at_ms", "_burst_ms", "_second", "_thousandths", "rate")
-
     def __init__(self, bytes_per_s: int, now_ms: int, burst_ms: int = BURST_MS) -> None:
         self.rate = bytes_per_s
         self._burst_ms = burst_ms
@@ -75,8 +73,6 @@ class TokenBucket:
 
 class Pace:
     """A node's repair rate limit. Operators can change it at runtime."""
-
-    __slots__ = ("_asked_ms", "_bucket", "_wait_ms", "paused")
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms, PACE_BURST_MS)

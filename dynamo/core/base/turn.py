@@ -9,8 +9,6 @@ NEVER_MS = 1 << 62
 class Turn:
     """The current step's number and time, and the flags that components set during it."""
 
-    __slots__ = ("awake", "grouped", "now_ms", "step", "sync", "wall_ms")
-
     def __init__(self) -> None:
         self.step = 0  # the number of the current step
         self.now_ms = 0  # monotonic time

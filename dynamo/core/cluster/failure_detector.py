@@ -88,33 +88,6 @@ class _Peer:
 class FailureDetector:
     """Tracks peer liveness. `came_up` lists the peers that recovered since it was cleared."""
 
-    __slots__ = (
-        "_absent",
-        "_config",
-        "_due_ms",
-        "_events",
-        "_me",
-        "_ordinal",
-        "_outbox",
-        "_pace_ms",
-        "_peers",
-        "_ran_ms",
-        "_relays",
-        "_rng",
-        "_seq",
-        "_slot_ms",
-        "_timers",
-        "_turn",
-        "came_up",
-        "clocks",
-        "links",
-        "locked_out",
-        "muted",
-        "peers_not_up",
-        "stats",
-        "wall_ms",
-    )
-
     def __init__(
         self,
         config: Config,

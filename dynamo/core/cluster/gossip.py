@@ -88,31 +88,6 @@ class _Met:
 class Gossip:
     """Exchanges the cluster state with peers."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_detector",
-        "_discovers",
-        "_due_ms",
-        "_first_wait_ms",
-        "_hurried",
-        "_life",
-        "_met",
-        "_news_due_ms",
-        "_outbox",
-        "_peers",
-        "_people",
-        "_promise",
-        "_rng",
-        "_seeds",
-        "asking",
-        "now_ms",
-        "releases",
-        "rounds",
-        "stats",
-        "told",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -46,8 +46,6 @@ def same_ring(one: tuple[int, ...], other: tuple[int, ...]) -> bool:
 class Lineage:
     """This disk's origin. The transport passes each peer frame through `stamp` or `admit`."""
 
-    __slots__ = ("_cluster", "_foreign", "_gossip", "_header", "_superseded", "origin")
-
     def __init__(self, cluster: ClusterState, gossip: Gossip, has_data: bool) -> None:
         self._cluster = cluster
         self._gossip = gossip

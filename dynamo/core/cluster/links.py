@@ -54,8 +54,6 @@ class _Link:
 class Links:
     """The link statistics of one node."""
 
-    __slots__ = ("_links", "_wakes", "distant")
-
     def __init__(self) -> None:
         self._links: dict[str, _Link] = {}
         self._wakes: deque[int] = deque(maxlen=WAKES)

@@ -44,8 +44,6 @@ _decode = msgspec.msgpack.Decoder(dict[str, int]).decode
 class Releases:
     """The persisted feature levels of the other nodes."""
 
-    __slots__ = ("_cluster", "_levels", "_store")
-
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._store = cluster.store

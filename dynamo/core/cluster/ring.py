@@ -181,21 +181,6 @@ class Table:
     removed but not yet replaced, is never used as a fallback node.
     """
 
-    __slots__ = (
-        "_others",
-        "_readers",
-        "_walks",
-        "_writers",
-        "changes",
-        "members",
-        "n",
-        "names",
-        "partitions",
-        "registers",
-        "replicas",
-        "version",
-    )
-
     def __init__(
         self,
         members: Sequence[Member],

@@ -31,8 +31,6 @@ _FAR_MS = 1 << 62
 class RingTime:
     """The clocks of peers, as offsets of this node's monotonic clock."""
 
-    __slots__ = ("_high_ms", "_low_ms", "_offsets")
-
     def __init__(self) -> None:
         self._offsets: dict[str, int] = {}
         # Bounds on the median of all clocks, whatever this node's own clock reads.

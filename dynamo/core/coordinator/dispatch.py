@@ -32,23 +32,6 @@ from dynamo.core.values.convergent import CONVERGENT
 class Dispatch:
     """Gives each request to `Writes` or `Reads`, or refuses it."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_gossip",
-        "_me",
-        "_operations",
-        "_pacer",
-        "_reads",
-        "_releases",
-        "_replies",
-        "_routing",
-        "_stats",
-        "_table",
-        "_turn",
-        "_writes",
-    )
-
     def __init__(
         self,
         config: Config,

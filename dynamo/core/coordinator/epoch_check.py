@@ -40,8 +40,6 @@ REFUSALS_MAX = 32  # enough for every old and new replica at every phase of a mo
 class EpochCheck:
     """Handles epoch rejections and the ownership records that they carry."""
 
-    __slots__ = ("_cluster", "_operations", "_replies", "_table", "_turn", "stats")
-
     def __init__(self, cluster: ClusterState, operations: Operations, replies: Replies) -> None:
         self._cluster = cluster
         self._operations = operations

@@ -66,21 +66,6 @@ from dynamo.core.values.records import CHECK_BYTES
 class Fanout:
     """Replicates puts coordinated by this node and counts their acknowledgements."""
 
-    __slots__ = (
-        "_config",
-        "_detector",
-        "_me",
-        "_operations",
-        "_replica",
-        "_routing",
-        "_stats",
-        "_table",
-        "_turn",
-        "_visibility",
-        "copy",
-        "replies",
-    )
-
     def __init__(
         self,
         config: Config,

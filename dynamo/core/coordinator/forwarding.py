@@ -199,8 +199,6 @@ class Forward(Operation):
 class Forwarding:
     """Forwards requests and relays their responses."""
 
-    __slots__ = ("_config", "_operations", "_replies", "_routing", "_stats", "_turn")
-
     def __init__(
         self,
         config: Config,

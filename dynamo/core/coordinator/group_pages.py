@@ -32,8 +32,6 @@ class Page(NamedTuple):
 class GroupPages:
     """Reads pages of up to ROWS_MAX rows, including the tombstones that it skips."""
 
-    __slots__ = ("_replica", "_scanning", "_step", "_step_rows", "_store")
-
     def __init__(self, store: Store, replica: Replica, scanning: Scanning) -> None:
         self._store = store
         self._replica = replica

@@ -23,8 +23,6 @@ class Held(NamedTuple):
 class LocalCopy:
     """Reads and writes this node's row or hint for a key."""
 
-    __slots__ = ("_me", "_replica", "_table", "_turn", "hints")
-
     def __init__(self, replica: Replica, me: str, table: Table, hints: Hints) -> None:
         self._replica = replica
         self._turn = replica.turn

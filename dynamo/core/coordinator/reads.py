@@ -141,25 +141,6 @@ class Get(Operation):
 class Reads:
     """Coordinates gets and read repair."""
 
-    __slots__ = (
-        "_behind",
-        "_config",
-        "_copy",
-        "_detector",
-        "_forwarding",
-        "_me",
-        "_operations",
-        "_p99_ms",
-        "_replica",
-        "_routing",
-        "_serving",
-        "_stats",
-        "_table",
-        "_turn",
-        "_visibility",
-        "replies",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -34,8 +34,6 @@ _RESPONSES: m.Kinds = frozenset((m.ScanIs, m.StatusIs, m.RingIs, m.Failed))
 class Relay:
     """Passes requests to the node that they name, and responses back to their clients."""
 
-    __slots__ = ("_cluster", "_config", "_count", "_pending", "_releases", "_replies", "handlers")
-
     def __init__(
         self, config: Config, cluster: ClusterState, releases: Releases, replies: Replies
     ) -> None:

@@ -17,8 +17,6 @@ from dynamo.core.coordinator.requests import RETRY_AFTER_MS, Client
 class Replies:
     """The outgoing messages of the current step."""
 
-    __slots__ = ("_turn", "ahead", "outbox")
-
     def __init__(self, turn: Turn, outbox: list[tuple[Any, Message]]) -> None:
         self._turn = turn
         self.outbox = outbox  # sent after the commit

@@ -128,8 +128,6 @@ class Operation:
 class Operations:
     """The operations in flight on this node, and their timers."""
 
-    __slots__ = ("_due", "_seq", "_times", "_turn", "bytes_held", "pending")
-
     def __init__(self, turn: Turn, life: int) -> None:
         self._turn = turn
         self.pending: dict[int, Operation] = {}

@@ -17,8 +17,6 @@ from dynamo.core.coordinator.requests import Refused
 class Routing:
     """This node's view of partition ownership and peer reachability."""
 
-    __slots__ = ("_outbox", "_stats", "detector", "me", "table")
-
     def __init__(
         self,
         me: str,

@@ -56,21 +56,6 @@ Row = tuple[bytes, int, bytes]  # storage key, space, record
 class Scanning:
     """Serves SCAN requests from a bounded queue, with bounded work per step."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_hints",
-        "_me",
-        "_queue",
-        "_relay",
-        "_replica",
-        "_stats",
-        "_store",
-        "_table",
-        "_turn",
-        "_visibility",
-    )
-
     def __init__(
         self,
         config: Config,

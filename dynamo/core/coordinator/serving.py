@@ -46,21 +46,6 @@ from dynamo.core.values.records import CHECK_BYTES
 class Serving:
     """The replica's side of puts and gets."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_me",
-        "_replica",
-        "_replies",
-        "_routing",
-        "_stats",
-        "_table",
-        "_turn",
-        "_visibility",
-        "copy",
-        "store",
-    )
-
     def __init__(
         self,
         config: Config,

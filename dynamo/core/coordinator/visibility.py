@@ -14,8 +14,6 @@ from dynamo.core.values.newest import shown as last_write
 class Visibility:
     """Hides tombstones, expired values and superseded writes, and seals contexts."""
 
-    __slots__ = ("_cluster", "_replica", "_turn", "secret")
-
     def __init__(self, secret: bytes, cluster: ClusterState, replica: Replica) -> None:
         self.secret = secret
         self._cluster = cluster

@@ -101,25 +101,6 @@ PURGED_ACTORS_MAX = 8
 class Writes:
     """Validates puts and stores them locally, then passes them to `Fanout`."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_copy",
-        "_detector",
-        "_fanout",
-        "_forwarding",
-        "_me",
-        "_operations",
-        "_replica",
-        "_routing",
-        "_stats",
-        "_store",
-        "_table",
-        "_turn",
-        "_visibility",
-        "replies",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -67,21 +67,6 @@ class Sent(NamedTuple):
 class HintDelivery:
     """Tracks hint deliveries and reroutes hints after ownership changes."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_detector",
-        "_hints",
-        "_now_ms",
-        "_outbox",
-        "_replica",
-        "_seen",
-        "_sent",
-        "_seq",
-        "_table",
-        "stats",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -47,23 +47,6 @@ NOTHING = dvv.encode([])
 class Hints:
     """A node's stored hints, indexed by target replica."""
 
-    __slots__ = (
-        "_bytes",
-        "_config",
-        "_oldest",
-        "_replica",
-        "_store",
-        "_table",
-        "astray",
-        "events",
-        "has_work",
-        "needs_repair",
-        "owed",
-        "partition_counts",
-        "stats",
-        "unchanged",
-    )
-
     def __init__(self, config: Config, table: Table, store: Store, replica: Replica) -> None:
         self._config = config
         self._table = table

@@ -118,26 +118,6 @@ class Move:
 class Driver:
     """A node's active, queued and retrying moves."""
 
-    __slots__ = (
-        "_ballots",
-        "_begun",
-        "_cluster",
-        "_config",
-        "_elector",
-        "_exchange",
-        "_me",
-        "_outbox",
-        "_replica",
-        "_rng",
-        "_seq",
-        "_table",
-        "active",
-        "has_work",
-        "now_ms",
-        "stats",
-        "waiting",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -50,22 +50,6 @@ VIEW_MAX = 256
 class Moves:
     """Decides which partitions this node moves, and when."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_detector",
-        "_due_ms",
-        "_exchange",
-        "_me",
-        "_people",
-        "_standing",
-        "_table",
-        "_watch_ms",
-        "_watched",
-        "driver",
-        "now_ms",
-    )
-
     def __init__(
         self,
         config: Config,

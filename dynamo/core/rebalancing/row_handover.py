@@ -124,29 +124,6 @@ class _Orphan:
 class RowHandover:
     """Offers leftover rows to their replicas and accepts offers from other nodes."""
 
-    __slots__ = (
-        "_cluster",
-        "_config",
-        "_detector",
-        "_dropped",
-        "_due_ms",
-        "_free_ms",
-        "_hints",
-        "_look_due_ms",
-        "_marks",
-        "_now_ms",
-        "_operations",
-        "_outbox",
-        "_partitions",
-        "_replica",
-        "_seen",
-        "_sent",
-        "_seq",
-        "_store",
-        "_trees",
-        "stats",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -71,8 +71,6 @@ class PartitionIndex:
 class ExpiryIndex:
     """The index of a store's deleted and expiring rows."""
 
-    __slots__ = ("_began_ms", "_boot", "_store", "blank", "partitions")
-
     def __init__(self, store: Store, boot: int) -> None:
         self._store = store
         self._boot = boot

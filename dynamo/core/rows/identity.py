@@ -52,28 +52,6 @@ def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
 class Identity:
     """A replica's actors, boot number and per-partition sync flags."""
 
-    __slots__ = (
-        "_config",
-        "_doubted",
-        "_former",
-        "_ids",
-        "_incarnation",
-        "_prefixes",
-        "_retired",
-        "_rng",
-        "_store",
-        "_synced",
-        "boot",
-        "events",
-        "has_work",
-        "is_new",
-        "lapsed",
-        "retired_actors",
-        "stats",
-        "trust",
-        "turn",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -35,24 +35,6 @@ TOLD_MAX = 50_000  # maximum ids per response to a new replica; each partition's
 class PutIds:
     """A store's superseded put ids, which are kept in `superseded_ids`."""
 
-    __slots__ = (
-        "_by_partition",
-        "_by_partition_ms",
-        "_config",
-        "_ghosts",
-        "_hold_ids_ms",
-        "_loose",
-        "_lost",
-        "_memory_ms",
-        "_now",
-        "_read_object",
-        "_store",
-        "_terms",
-        "forget_due_ms",
-        "stats",
-        "superseded_ids",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -42,18 +42,6 @@ LIFE_BYTES = 8
 class Recount:
     """Keeps a store's Merkle trees accurate across restarts."""
 
-    __slots__ = (
-        "_expiry_index",
-        "_pace",
-        "_pause_ms",
-        "_ran_ms",
-        "_replica",
-        "_store",
-        "_trees",
-        "_urgent",
-        "stats",
-    )
-
     def __init__(self, replica: Replica, store: Store, pace: Pace) -> None:
         self._pace = pace
         self._replica = replica

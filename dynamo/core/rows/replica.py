@@ -42,28 +42,6 @@ Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 class Replica:
     """A node's object rows, with their Merkle trees, expiry index, identity and put ids."""
 
-    __slots__ = (
-        "_config",
-        "_now",
-        "_rng",
-        "_store",
-        "events",
-        "expiry_index",
-        "has_lost_rows",
-        "identity",
-        "ids",
-        "mend",
-        "missing",
-        "net_bytes",
-        "stats",
-        "superseded_ids",
-        "trees",
-        "trust",
-        "turn",
-        "watched",
-        "written",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -43,8 +43,6 @@ def _hash(skey: bytes) -> bytes:
 class RetiredActors:
     """The actors of purged rows. A local one may continue only after its final counter."""
 
-    __slots__ = ("_by_key", "_purged", "_store", "met", "overflowed")
-
     def __init__(self, store: Store) -> None:
         self._store = store
         self._purged: OrderedDict[bytes, bytes] = OrderedDict()  # actor -> _RECORD, oldest first

@@ -163,8 +163,6 @@ _EMPTY = Tree()
 class Trees:
     """A store's Merkle trees, including those being rebuilt."""
 
-    __slots__ = ("_trees", "growing", "loaded", "short", "unknown")
-
     def __init__(self) -> None:
         self._trees: dict[int, Tree] = {}
         self.loaded = False  # the trees were loaded from the previous run

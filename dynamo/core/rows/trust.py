@@ -13,8 +13,6 @@ from __future__ import annotations
 class Trust:
     """The confirmation state of this run, updated by `rollback`."""
 
-    __slots__ = ("alone", "cautious", "grown", "renewed", "vouched")
-
     def __init__(self) -> None:
         self.vouched = True  # this node may serve and count in quorums
         self.alone = False  # it started serving although too few peers had responded

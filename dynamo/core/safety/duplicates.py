@@ -74,32 +74,6 @@ def _check(claim: m.Claim) -> None:
 class Duplicates:
     """Tracks competing claims to this node's name and to other members' names."""
 
-    __slots__ = (
-        "_answer_ms",
-        "_answered",
-        "_beaten",
-        "_cluster",
-        "_detector",
-        "_due_ms",
-        "_gave_up_ms",
-        "_heard",
-        "_heard_ms",
-        "_ident",
-        "_known",
-        "_me",
-        "_outbox",
-        "_places",
-        "_remind_ms",
-        "_rumour",
-        "_store",
-        "_until_ms",
-        "news",
-        "rank",
-        "seeds",
-        "silent",
-        "yielded_to",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -227,8 +227,6 @@ _decode = msgspec.msgpack.Decoder(tuple[int, int, int, int]).decode
 class Ballots:
     """This node's promises and votes. Callers must sync them before responding (V2)."""
 
-    __slots__ = ("_cluster", "_held", "_me", "_new_ms", "_replica", "_store", "_unsure", "now_ms")
-
     def __init__(self, cluster: ClusterState, replica: Replica, store: Store, now_ms: int) -> None:
         self._cluster = cluster
         self._me = cluster.name
@@ -315,8 +313,6 @@ class Ballots:
 
 class Acceptor:
     """The Paxos acceptor. It responds only after its state is on disk (V2)."""
-
-    __slots__ = ("_cluster", "_outbox", "ballots")
 
     def __init__(
         self, cluster: ClusterState, ballots: Ballots, outbox: list[tuple[Any, Message]]

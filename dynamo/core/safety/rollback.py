@@ -53,27 +53,6 @@ VOUCHERS = 3  # enough for any ring size, because each peer also has what others
 class Rollback:
     """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
 
-    __slots__ = (
-        "_ballots",
-        "_beat_due_ms",
-        "_beat_ms",
-        "_cluster",
-        "_due_ms",
-        "_duplicates",
-        "_empty_pending",
-        "_empty_since_ms",
-        "_gossip",
-        "_held_back",
-        "_ident",
-        "_item",
-        "_met",
-        "_replica",
-        "_trust",
-        "_wait_ms",
-        "boot",
-        "remembered",
-    )
-
     def __init__(
         self,
         config: Config,

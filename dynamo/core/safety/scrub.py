@@ -37,22 +37,6 @@ _SPACES = (OBJECTS, HINTS)
 class Scrub:
     """The position and schedule of the current scrub pass."""
 
-    __slots__ = (
-        "_at",
-        "_config",
-        "_due_ms",
-        "_hints",
-        "_hurried",
-        "_now_ms",
-        "_passed_ms",
-        "_replica",
-        "_space",
-        "_store",
-        "paused",
-        "rows",
-        "stats",
-    )
-
     def __init__(
         self, config: Config, replica: Replica, hints: Hints, store: Store, now_ms: int
     ) -> None:

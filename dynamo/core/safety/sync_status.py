@@ -35,18 +35,6 @@ from dynamo.core.safety.paxos import Ballots, Held
 class SyncStatus:
     """Tracks the peers that each unsynced partition has synced with."""
 
-    __slots__ = (
-        "_ballots",
-        "_config",
-        "_heard",
-        "_me",
-        "_replica",
-        "_table",
-        "_taught",
-        "open",
-        "stats",
-    )
-
     def __init__(
         self, config: Config, me: str, table: Table, replica: Replica, ballots: Ballots
     ) -> None:

@@ -152,34 +152,6 @@ class _Page:
 class TombstoneGC:
     """Leads garbage collection as a partition's first replica, and responds to other leaders."""
 
-    __slots__ = (
-        "_answered",
-        "_asked",
-        "_at",
-        "_clean",
-        "_cluster",
-        "_config",
-        "_deletions",
-        "_detector",
-        "_due_ms",
-        "_expiry_index",
-        "_hints",
-        "_marks",
-        "_next_ms",
-        "_operations",
-        "_outbox",
-        "_page",
-        "_proven",
-        "_ready",
-        "_replica",
-        "_seq",
-        "_sweep",
-        "_turn",
-        "_visibility",
-        "kept",
-        "stats",
-    )
-
     def __init__(
         self,
         config: Config,

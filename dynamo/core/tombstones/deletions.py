@@ -71,19 +71,6 @@ class _Watch:
 class Deletions:
     """Records deleted keys for removed nodes and responds to their queries."""
 
-    __slots__ = (
-        "_cluster",
-        "_kept",
-        "_members",
-        "_outbox",
-        "_partitions",
-        "_replica",
-        "_seen",
-        "_store",
-        "_turn",
-        "_watches",
-    )
-
     def __init__(
         self,
         cluster: ClusterState,

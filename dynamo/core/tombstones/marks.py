@@ -52,23 +52,6 @@ _decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 class Marks:
     """The latest sweep that this store took part in, per partition."""
 
-    __slots__ = (
-        "_above",
-        "_asked",
-        "_base",
-        "_before",
-        "_cluster",
-        "_deletions",
-        "_gone",
-        "_hints",
-        "_new",
-        "_replica",
-        "_settled",
-        "_store",
-        "has_work",
-        "missed",
-    )
-
     def __init__(
         self,
         cluster: ClusterState,

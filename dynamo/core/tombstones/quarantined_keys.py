@@ -46,20 +46,6 @@ Found = list[tuple[bytes, list[dvv.Value]]]
 class Aside:
     """Counts, lists, restores and purges the data kept for operator review."""
 
-    __slots__ = (
-        "_at",
-        "_cluster",
-        "_counted",
-        "_due_ms",
-        "_duplicates",
-        "_hints",
-        "_marks",
-        "_replica",
-        "_store",
-        "_waits",
-        "kept",
-    )
-
     def __init__(
         self,
         duplicates: Duplicates,

@@ -92,24 +92,6 @@ class _Page:
 class Returning:
     """Checks the partitions in which a removed node missed a garbage collection."""
 
-    __slots__ = (
-        "_aside",
-        "_at",
-        "_cluster",
-        "_config",
-        "_detector",
-        "_due_ms",
-        "_hints",
-        "_marks",
-        "_outbox",
-        "_page",
-        "_replica",
-        "_report_ms",
-        "_reported",
-        "_seq",
-        "stats",
-    )
-
     def __init__(
         self,
         config: Config,

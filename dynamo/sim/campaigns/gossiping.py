@@ -76,22 +76,20 @@ def member(number: int) -> Member:
 def _twin(cluster: ClusterState, me: Member) -> ClusterState:
     """Return an identical cluster state for another node."""
     twin = copy.copy(cluster)
-    for slot in ClusterState.__slots__:
-        value = getattr(twin, slot)
+    for name, value in vars(cluster).items():
         if type(value) in (dict, list):
-            setattr(twin, slot, value.copy())
+            setattr(twin, name, value.copy())
     twin.me, twin.name = me, me.name
     twin.stats, twin.events = Counter(), []
-    pairs = [(getattr(cluster, slot), getattr(twin, slot)) for slot in ClusterState.__slots__]
+    pairs = [(value, getattr(twin, name)) for name, value in vars(cluster).items()]
     twin._named = {
         kind: next(copy for original, copy in pairs if original is held)
         for kind, held in cluster._named.items()
     }
     table = twin.table = copy.copy(cluster.table)
-    for slot in type(table).__slots__:
-        value = getattr(table, slot)
+    for name, value in vars(cluster.table).items():
         if type(value) is list:
-            setattr(table, slot, value.copy())
+            setattr(table, name, value.copy())
     table._others, table._walks = {}, {}
     return twin
 
