@@ -16,10 +16,13 @@ randomness are arguments, so the simulator can replay any history from a seed (N
     cluster       membership, ownership and failure detection
     values        vector clocks, contexts and CRDTs
     quorum        quorum sizes
-    base          settings, messages and the storage interface
+    base          settings, messages, the storage interface and the node context
 
-In identifiers, an `arc` is a partition, a `register` is its ownership record, a `stand_in` is a
-fallback node, and a `home` is a hint's target replica. To `mint` is to assign a write its dot.
+A component is an object that exists once per node. Its constructor takes the `NodeContext`, and
+starts by listing the shared state and the other components that it uses.
+
+In identifiers, a `register` is a partition's ownership record, and to `mint` is to assign a write
+its dot.
 
 Suggested reading order: `dvv`, `replica`, `writes`, `fanout`, `reads`, `hints`, `hint_delivery`,
 `exchange`, `schedule`, `merkle_diff`, `node`. See `dynamo/docs/internals` for the architecture and

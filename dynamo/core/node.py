@@ -39,12 +39,11 @@ the caller, which must exit because memory is now ahead of the disk.
 from __future__ import annotations
 
 import random
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from dynamo.core.admin.changes import Changes
+from dynamo.core.admin.changes import Changes, Verbs
 from dynamo.core.admin.inspection import Inspection, Views
 from dynamo.core.admin.repair import Repair
 from dynamo.core.antientropy.exchange import Exchange
@@ -56,9 +55,9 @@ from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.store import Store
-from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -142,184 +141,92 @@ class Node:
         the caller enforces them through `access`. `bootstrap` names the nodes that create a ring if
         the seeds have none.
         """
+        context = NodeContext(config, me.name, store, rng, now_ms)
         self.config = config
-        self.name = name = me.name
-        self.events: list[tuple[Any, ...]] = []
-        self.stats: Counter[str] = Counter()
+        self.name = me.name
+        self.events = context.events
+        self.stats = context.stats
+        self.turn = context.turn
         self._store = store
-        self._outbox: list[tuple[Any, Message]] = []
+        self._outbox = context.outbox
         self._sync = False  # the current step ends with a synced commit
-        self.turn = turn = Turn()
         self._now_ms = now_ms
-        outbox = self._outbox
-        events, stats = self.events, self.stats
-        self.cluster = ClusterState(config, me, founders, store, events, stats, keys, turn)
-        self.table = self.cluster.table
-        self.replica = Replica(config, store, rng, self.events, self.stats, turn)
+        self._followed = -1
+        self.configured: reports.Identity = {}  # status fields that the server supplies
+        # Each component is built after those that it uses. Some constructors draw random numbers,
+        # so the order also determines the history of a simulator seed.
+        self.cluster = context.add(ClusterState(context, me, founders, keys))
+        self.table = context.add(self.cluster.table)
+        self.replica = context.add(Replica(context))
         self.replica.ids.load_ids(now_ms)
         self.replica.expiry_index.begin(now_ms)
-        self.pace = Pace(config.exchange_bytes_per_s, now_ms)
-        self.recount = Recount(self.replica, store, self.pace)
+        self.pace = context.add(Pace(config.exchange_bytes_per_s, now_ms))
+        self.recount = context.add(Recount(context))
         # Request numbers start at a random value in every boot, so that a late acknowledgement for
         # an earlier boot cannot count for another put, even after a disk was wiped.
-        life = rng.getrandbits(LIFE_BITS)
-        ident, life = life, life << REQUEST_ID_BITS
-        self.detector = FailureDetector(
-            config, name, self.cluster.peers(), outbox, events, stats, rng, now_ms, turn
-        )
-        self._followed = -1
-        self.gossip = Gossip(config, self.cluster, self.detector, outbox, rng, list(seeds))
-        self.hints = Hints(config, self.table, store, self.replica)
-        self.hint_delivery = HintDelivery(
-            config, self.cluster, self.hints, self.replica, self.detector, outbox, life
-        )
-        self.scrub = Scrub(config, self.replica, self.hints, store, now_ms)
-        self.operations = Operations(turn, life)
-        self.replies = Replies(turn, outbox)
-        self.routing = Routing(name, self.table, self.detector, outbox, stats)
-        self.visibility = Visibility(cluster.secret, self.cluster, self.replica)
+        ident = rng.getrandbits(LIFE_BITS)
+        context.request_id_base = ident << REQUEST_ID_BITS
+        self.detector = context.add(FailureDetector(context, self.cluster.peers()))
+        self.gossip = context.add(Gossip(context, list(seeds)))
+        self.hints = context.add(Hints(context))
+        self.hint_delivery = context.add(HintDelivery(context))
+        self.scrub = context.add(Scrub(context))
         has_data = not self.replica.empty or bool(self.hints.counts())
-        self.lineage = Lineage(self.cluster, self.gossip, has_data)
-        self.bootstrap = Bootstrap(config, self.cluster, self.lineage, outbox, rng, bootstrap)
-        self.configured: reports.Identity = {}  # status fields that the server supplies
-        self._build_coordinator(store)
-        self.watching = Watching(config, self.cluster, self.replica, self.replies, life)
-        self._build_background(store, rng, ident, life)
-        self._build_admin(cluster, store, now_ms)
+        self.lineage = context.add(Lineage(context, has_data))
+        self.bootstrap = context.add(Bootstrap(context, bootstrap))
+        self._build_coordinator(context, cluster.secret)
+        self._build_background(context, ident)
+        self._build_admin(context, cluster.name)
         self._client_handlers = for_clients(self)
         self._peer_handlers = for_peers(self)
         # Persist this boot's identity and counter before doing anything else.
         store.commit(sync=True)
 
-    def _build_coordinator(self, store: Store) -> None:
+    def _build_coordinator(self, context: NodeContext, secret: bytes) -> None:
         """Create the components that handle client requests, here and for other coordinators."""
-        config, cluster, replica, routing = self.config, self.cluster, self.replica, self.routing
-        operations, replies, visibility = self.operations, self.replies, self.visibility
-        copy = LocalCopy(replica, self.name, self.table, self.hints)
-        self.epoch_check = EpochCheck(cluster, operations, replies)
-        self.serving = Serving(config, cluster, replica, routing, replies, visibility, copy, store)
-        self.forwarding = Forwarding(config, routing, operations, replies, self.turn, self.stats)
-        self.fanout = Fanout(config, replica, routing, operations, replies, visibility, copy)
-        self.writes = Writes(
-            config,
-            cluster,
-            replica,
-            routing,
-            operations,
-            replies,
-            visibility,
-            self.forwarding,
-            copy,
-            self.fanout,
-            store,
-        )
-        self.reads = Reads(
-            config,
-            replica,
-            routing,
-            operations,
-            replies,
-            visibility,
-            self.forwarding,
-            copy,
-            self.serving,
-        )
-        self.dispatch = Dispatch(
-            config,
-            cluster,
-            routing,
-            operations,
-            replies,
-            self.gossip,
-            self.writes,
-            self.reads,
-            Pacer(config, cluster, routing, operations, replies, copy),
-        )
-        relay = self.relay = Relay(config, cluster, self.gossip.releases, replies)
-        self.scanning = Scanning(config, cluster, replica, relay, visibility, self.hints, store)
-        pages = GroupPages(store, replica, self.scanning)
-        self.ranges = Ranges(
-            config, cluster, replica, routing, operations, replies, self.dispatch, pages
-        )
+        self.operations = context.add(Operations(context))
+        self.replies = context.add(Replies(context))
+        self.routing = context.add(Routing(context))
+        self.visibility = context.add(Visibility(context, secret))
+        context.add(LocalCopy(context))
+        self.epoch_check = context.add(EpochCheck(context))
+        self.serving = context.add(Serving(context))
+        self.forwarding = context.add(Forwarding(context))
+        self.fanout = context.add(Fanout(context))
+        self.writes = context.add(Writes(context))
+        self.reads = context.add(Reads(context))
+        context.add(Pacer(context))
+        self.dispatch = context.add(Dispatch(context))
+        self.relay = context.add(Relay(context))
+        self.scanning = context.add(Scanning(context))
+        context.add(GroupPages(context))
+        self.ranges = context.add(Ranges(context))
+        self.watching = context.add(Watching(context))
 
-    def _build_background(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
+    def _build_background(self, context: NodeContext, ident: int) -> None:
         """Create the background components for rows and for the ring."""
-        cluster, replica, hints, detector = self.cluster, self.replica, self.hints, self.detector
-        config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
-        ballots = Ballots(cluster, replica, store, now_ms)
-        self.elector = Acceptor(cluster, ballots, outbox)
-        self.deletions = Deletions(cluster, replica, outbox, store)
-        self.marks = Marks(cluster, replica, hints, self.deletions, store)
-        self.duplicates = Duplicates(config, cluster, detector, store, outbox, ident, now_ms)
+        context.add(Ballots(context))
+        self.elector = context.add(Acceptor(context))
+        self.deletions = context.add(Deletions(context))
+        self.marks = context.add(Marks(context))
+        self.duplicates = context.add(Duplicates(context, ident))
         self.duplicates.seeds = self.gossip.unreached_seeds
-        self.rollback = Rollback(
-            config, cluster, replica, ballots, self.gossip, self.duplicates, ident, now_ms
-        )
-        self.exchange = Exchange(
-            config, name, self.table, replica, detector, ballots, self.pace, outbox, life, now_ms
-        )
-        self.exchange_replies = ExchangeReplies(
-            config, replica, self.exchange.sync_status, self.exchange.peer_progress, outbox
-        )
-        self.moves = Moves(
-            config,
-            cluster,
-            replica,
-            detector,
-            self.exchange,
-            self.elector,
-            outbox,
-            rng,
-            life,
-            now_ms,
-        )
-        self.row_handover = RowHandover(
-            config,
-            cluster,
-            replica,
-            detector,
-            self.operations,
-            outbox,
-            hints,
-            self.marks,
-            store,
-            life,
-        )
-        self.tombstone_gc = TombstoneGC(
-            config,
-            cluster,
-            replica,
-            detector,
-            self.operations,
-            self.visibility,
-            outbox,
-            hints,
-            self.marks,
-            self.deletions,
-            life,
-        )
-        self.aside = Aside(self.duplicates, replica, hints, self.marks, cluster, store)
-        self.returning = Returning(
-            config, cluster, replica, detector, outbox, hints, self.marks, self.aside, life
-        )
+        self.rollback = context.add(Rollback(context, ident))
+        self.exchange = context.add(Exchange(context))
+        self.exchange_replies = context.add(ExchangeReplies(context))
+        self.moves = context.add(Moves(context))
+        self.row_handover = context.add(RowHandover(context))
+        self.tombstone_gc = context.add(TombstoneGC(context))
+        self.aside = context.add(Aside(context))
+        self.returning = context.add(Returning(context))
 
-    def _build_admin(self, cluster: Cluster, store: Store, now_ms: int) -> None:
+    def _build_admin(self, context: NodeContext, ring_name: str) -> None:
         """Create the administrative components, and the list of background timers."""
-        config, replica, hints, detector = self.config, self.replica, self.hints, self.detector
-        replica.begin_step(now_ms)
-        exchange, deletions = self.exchange, self.deletions
-        self.gaps = Gaps(self.cluster, replica, hints, exchange, deletions, store)
-        repair = Repair(exchange, self.scrub, self.gaps, replica, self.name, self.table)
-        self.changes = Changes(
-            self.cluster,
-            config,
-            replica,
-            detector,
-            self._outbox,
-            hints,
-            store,
-            {"repair": repair.change, "aside": self.aside.change},
-        )
+        self.replica.begin_step(context.started_ms)
+        self.gaps = context.add(Gaps(context))
+        repair = context.add(Repair(context))
+        verbs: Verbs = {"repair": repair.change, "aside": self.aside.change}
+        self.changes = context.add(Changes(context, verbs))
         views = Views(
             identity=self._identity,
             gossip=self.gossip.report,
@@ -331,22 +238,7 @@ class Node:
             movers=(self.moves.view, self.row_handover.view),
             rate=self.moves.rate_bytes_per_s,
         )
-        self.inspection = Inspection(
-            self.name,
-            cluster.name,
-            config,
-            self.cluster,
-            store,
-            replica,
-            detector,
-            self.operations,
-            self.relay,
-            hints,
-            exchange,
-            self.changes,
-            views,
-            now_ms,
-        )
+        self.inspection = context.add(Inspection(context, ring_name, views))
         parts: tuple[Any, ...] = (
             self.hint_delivery,
             self.exchange,
@@ -365,7 +257,7 @@ class Node:
         )
         self._dues: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
         # The earliest of these; anything that changes it also runs them.
-        self._background_due_ms = now_ms
+        self._background_due_ms = context.started_ms
         # Peer messages about rows, held until this disk is known not to be outdated.
         self._held: list[tuple[Any, Message, int]] = []
 

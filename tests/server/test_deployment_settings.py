@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import time
-from collections import Counter
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -15,13 +14,13 @@ from dynamo.cli.nodes.initial_keys import shared_secrets
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
-from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Member, Table
 from dynamo.core.node import Node
 from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.storage import MemoryStore, open_store
+from tests.support.cluster_state import cluster_state
 from tests.support.commands import Out, run_json
 
 
@@ -112,7 +111,7 @@ def test_config_check_names_an_edited_fixed_setting(
 ) -> None:
     settings = load(DEFAULT_FILE, environ)
     store = open_store(settings.data_dir, "fsync", settings.label, settings.name)
-    ClusterState(settings.config, settings.me, [settings.me], store, [], Counter())
+    cluster_state(settings.config, settings.me, [settings.me], store)
     store.commit(sync=True)
     store.close(clean=True)
     for variable, text in environ.items():
@@ -127,7 +126,7 @@ def test_config_check_names_an_edited_fixed_setting(
 @pytest.mark.parametrize(("nodes", "configured"), [(4, 5), (4, 2), (3, 1), (2, 3)])
 def test_n_is_derived_from_a_store_that_has_not_recorded_it(nodes: int, configured: int) -> None:
     store, ring = MemoryStore(), members("a" * nodes)
-    ClusterState(Config(partitions=8), ring[0], ring, store, [], Counter())
+    cluster_state(Config(partitions=8), ring[0], ring, store)
     rows = dict(store.scan(RING))
     assert fixed_settings.KEY not in rows
     assert fixed_settings.governing(Config(n=configured, partitions=8), rows).n == 3

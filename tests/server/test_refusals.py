@@ -10,7 +10,6 @@ import os
 import subprocess
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -20,7 +19,6 @@ import zmq
 import dynamo
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER
-from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, Key
 from dynamo.core.cluster.ring import Member
 from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
@@ -33,7 +31,7 @@ from dynamo.server.handshake_monitor import (
     Refusals,
 )
 from dynamo.server.keyring import PEER, new_pair
-from dynamo.storage import MemoryStore
+from tests.support.cluster_state import cluster_state
 from tests.support.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
@@ -72,10 +70,7 @@ class Rig:
         members = [Member(f"n{at}", "127.0.0.1", 7000 + at, 7100 + at) for at in range(1, 5)]
         self.key = new_pair()
         keys = {"n1": Key(1, (self.key.public,), ((NODE, "", ""),))}
-        store, stats = MemoryStore(), Counter()
-        self.cluster = ClusterState(
-            Config(partitions=8), members[0], members, store, [], stats, keys
-        )
+        self.cluster = cluster_state(Config(partitions=8), members[0], members, keys=keys)
         self.cluster.confirm()
         self.refusals = Refusals(self.cluster)
         self.others = [Other() for _ in range(3)]

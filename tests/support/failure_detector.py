@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
 
 from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import (
     FailureDetector,
 )
+from dynamo.storage import MemoryStore
 
 CONFIG = Config(probe_ms=100, probe_timeout_ms=40, suspicion_ms=300)
 
@@ -16,4 +17,4 @@ CONFIG = Config(probe_ms=100, probe_timeout_ms=40, suspicion_ms=300)
 def watching(
     me: str, peers: list[str], now_ms: int = 0, config: Config = CONFIG
 ) -> FailureDetector:
-    return FailureDetector(config, me, peers, [], [], Counter(), random.Random(1), now_ms)
+    return FailureDetector(NodeContext(config, me, MemoryStore(), random.Random(1), now_ms), peers)

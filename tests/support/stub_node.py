@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.server.config import Settings, load
-from dynamo.storage import MemoryStore
+from tests.support.cluster_state import cluster_state
 
 STATUS = m.Status(7, 1000, "status")
 
@@ -24,17 +22,14 @@ class StubNode:
 
     def __init__(self, settings: Settings) -> None:
         self.boot = 3
-        self.events: list[tuple[Any, ...]] = []
-        self.stats: Counter[str] = Counter()
         self.seen: list[tuple[Any, m.Message, int]] = []
         self.steps: list[int] = []
         self.outbox: list[tuple[Any, m.Message]] = []
         self.gone: list[str] = []
         self.mute_ms = -1  # when the peer stopped responding to probes
         self.now_ms = 0
-        self.cluster = ClusterState(
-            settings.config, settings.me, settings.members, MemoryStore(), self.events, self.stats
-        )
+        self.cluster = cluster_state(settings.config, settings.me, settings.members)
+        self.events, self.stats = self.cluster.events, self.cluster.stats
         self.detector: Any = SimpleNamespace(locked_out=[], mute_since_ms=lambda name: self.mute_ms)
 
     def prepare(

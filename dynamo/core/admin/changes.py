@@ -36,9 +36,8 @@ import msgspec
 from dynamo.core.admin.preview import Preview, Sample
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.buckets import change_bucket
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -102,27 +101,17 @@ Verbs = dict[str, Callable[[Body], object]]
 class Changes:
     """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        config: Config,
-        replica: Replica,
-        detector: FailureDetector,
-        outbox: list[tuple[Any, m.Message]],
-        hints: Hints,
-        store: Store,
-        verbs: Verbs,
-    ) -> None:
+    def __init__(self, context: NodeContext, verbs: Verbs) -> None:
         """`verbs` holds the handlers that other components provide."""
-        self._config = config
-        self._replica = replica
-        self._detector = detector
-        self._outbox = outbox
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._cluster = cluster
-        self._hints = hints
-        self._store = store
+        self._config = context.config
+        self._store = context.store
+        self._turn = context.turn
+        self._outbox = context.outbox
+        self._stats = context.stats
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._cluster = context.component(ClusterState)
+        self._hints = context.component(Hints)
         self._due_ms = 0
         self._seen = -1  # the cluster state's hash at the last check
         self._decided = b""  # digest of all ring decisions

@@ -43,16 +43,16 @@ from dynamo.core.admin.ringview import RingView
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
 from dynamo.core.cluster.buckets import listed as bucket_list
 from dynamo.core.cluster.buckets import properties_of, told
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
@@ -85,39 +85,24 @@ class Views(NamedTuple):
 class Inspection:
     """Handles a node's RING and STATUS requests."""
 
-    def __init__(
-        self,
-        name: str,
-        ring_name: str,
-        config: Config,
-        cluster: ClusterState,
-        store: Store,
-        replica: Replica,
-        detector: FailureDetector,
-        operations: Operations,
-        relay: Relay,
-        hints: Hints,
-        exchange: Exchange,
-        changes: Changes,
-        others: Views,
-        now_ms: int,
-    ) -> None:
-        self._detector = detector
-        self._operations = operations
-        self._relay = relay
-        relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
-        self._turn = replica.turn
-        self._name = name
+    def __init__(self, context: NodeContext, ring_name: str, others: Views) -> None:
+        self._config = context.config
+        self._name = context.name
+        self._store = context.store
+        self._turn = context.turn
+        self._detector = context.component(FailureDetector)
+        self._operations = context.component(Operations)
+        self._relay = context.component(Relay)
+        self._cluster = context.component(ClusterState)
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
+        self._exchange = context.component(Exchange)
+        changes = context.component(Changes)
+        self._relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
         self._ring_name = ring_name
-        self._config = config
-        self._cluster = cluster
-        self._table = cluster.table
-        self._store = store
-        self._replica = replica
-        self._hints = hints
-        self._exchange = exchange
-        self._began_ms = now_ms
-        ringview = RingView(config, cluster, changes.state, exchange.missed)
+        self._began_ms = context.started_ms
+        ringview = RingView(self._config, self._cluster, changes.state, self._exchange.missed)
         self._others = others
         self.door = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
@@ -125,6 +110,7 @@ class Inspection:
         self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
         # Queries with an argument. They raise ValueError if it is malformed.
         self.queries: dict[str, Callable[[str], object]] = {}
+        name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
         self.answers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "roots": self.roots,

@@ -22,6 +22,7 @@ from typing import Any
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import reports
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Table
@@ -35,16 +36,14 @@ LOST_MAX = 1_000  # keys listed per reply
 class Repair:
     """Controls and statistics for anti-entropy and scrubbing."""
 
-    def __init__(
-        self, exchange: Exchange, scrub: Scrub, gaps: Gaps, replica: Replica, me: str, table: Table
-    ) -> None:
-        self._replica = replica
-        self._turn = replica.turn
-        self._me = me
-        self._table = table
-        self._exchange = exchange
-        self._scrub = scrub
-        self._gaps = gaps
+    def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
+        self._turn = context.turn
+        self._replica = context.component(Replica)
+        self._table = context.component(Table)
+        self._exchange = context.component(Exchange)
+        self._scrub = context.component(Scrub)
+        self._gaps = context.component(Gaps)
 
     def view(self) -> reports.Repair:
         """Return the statistics of all (partition, peer) pairs, and the rate limit."""

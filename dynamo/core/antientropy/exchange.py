@@ -33,8 +33,7 @@ from dynamo.core.antientropy.peer_progress import Asked, Peer, PeerProgress
 from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
-from dynamo.core.base.config import Config
-from dynamo.core.base.messages import Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
@@ -42,7 +41,7 @@ from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, Table
 from dynamo.core.quorum import levels
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.paxos import Ballots, gaining
+from dynamo.core.safety.paxos import gaining
 from dynamo.core.safety.sync_status import SyncStatus
 
 UNSYNCED_RETRY_MS = 500
@@ -54,52 +53,32 @@ TAUGHT_MAX = 64  # maximum ownership records sent in reply to one response
 class Exchange:
     """Schedules and runs anti-entropy rounds."""
 
-    def __init__(
-        self,
-        config: Config,
-        me: str,
-        table: Table,
-        replica: Replica,
-        detector: FailureDetector,
-        ballots: Ballots,
-        pace: Pace,
-        outbox: list[tuple[Any, Message]],
-        life: int,
-        now_ms: int,
-    ) -> None:
-        self._config = config
-        self._me = me
-        self._table = table
-        self._replica = replica
-        self._detector = detector
-        self._outbox = outbox
-        self._reqs = count((life | RequestIds.ANTI_ENTROPY) + 1)
-        self.stats = replica.stats
-        self.sync_status = SyncStatus(config, me, table, replica, ballots)
-        self.copies = Copies(config.transfer_bytes_per_s, now_ms)
-        self.pace = pace
-        self.peer_progress = PeerProgress(me, replica.trees, replica.turn)
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self.pace = context.component(Pace)
+        self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
+        self.sync_status = context.add(SyncStatus(context))
+        self.copies = Copies(context.config.transfer_bytes_per_s, context.started_ms)
+        self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
         self.asked = Asked()  # STATE and ROOTS
-        self.schedule = Schedule(
-            config,
-            detector,
-            self.sync_status,
-            self.peer_progress,
-            self.copies,
-            self.pace,
-            MerkleDiff(config, table, replica, outbox, self.sync_status.heard),
-            self._reqs,
-        )
+        walks = MerkleDiff(context, self.sync_status.heard)
+        self.schedule = Schedule(context, self.copies, walks, self._reqs)
         self._due_ms = 0
         self.ready = True
-        self._followed = [UNKNOWN] * config.partitions
-        for partition, register in enumerate(table.registers):
+        self._followed = [UNKNOWN] * context.config.partitions
+        for partition, register in enumerate(self._table.registers):
             # A transfer that completed before a restart is still complete.
-            whole = gaining(register) == me and replica.identity.synced(partition)
-            self.follow(partition, now_ms)
+            whole = gaining(register) == context.name and self._replica.identity.synced(partition)
+            self.follow(partition, context.started_ms)
             if whole:
-                replica.identity.set_synced(partition, True)
+                self._replica.identity.set_synced(partition, True)
         self.ready = not self.sync_status.open
 
     # --- shared partitions

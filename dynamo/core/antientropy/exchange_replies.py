@@ -10,8 +10,8 @@ from typing import Any
 
 from dynamo.core.antientropy.peer_progress import PeerProgress
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
-from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
@@ -49,19 +49,12 @@ def read_page(
 class ExchangeReplies:
     """Answers STATE, ROOTS, PARENTS and KEYS."""
 
-    def __init__(
-        self,
-        config: Config,
-        replica: Replica,
-        evidence: SyncStatus,
-        sharing: PeerProgress,
-        outbox: list[tuple[Any, Message]],
-    ) -> None:
-        self._config = config
-        self._replica = replica
-        self._sync_status = evidence
-        self._peer_progress = sharing
-        self._outbox = outbox
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._outbox = context.outbox
+        self._replica = context.component(Replica)
+        self._sync_status = context.component(SyncStatus)
+        self._peer_progress = context.component(PeerProgress)
 
     def on_state(self, sender: str, message: m.State, born_ms: int) -> None:
         """Report whether the roots of all shared partitions match the sender's."""

@@ -32,6 +32,7 @@ import msgspec
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import reports
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
     ERASED,
@@ -44,7 +45,6 @@ from dynamo.core.base.spaces import (
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -84,31 +84,23 @@ _decode = msgspec.msgpack.Decoder(dict[int, Gap]).decode
 class Gaps:
     """Tracks a store's lost rows and their repair."""
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        replica: Replica,
-        hints: Hints,
-        exchange: Exchange,
-        deletions: Deletions,
-        store: Store,
-    ) -> None:
-        self._cluster = cluster
-        self._partitions = cluster.table.partitions
-        self._replica = replica
-        self._hints = hints
-        self._exchange = exchange
-        self._deletions = deletions
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
+        self._exchange = context.component(Exchange)
+        self._deletions = context.component(Deletions)
+        self._partitions = self._cluster.table.partitions
         self._heard: list[Loss] = []
         # Lost ranges of hints that have not been applied to the hint index yet.
         self._unowed: list[tuple[bytes, bytes | None]] = []
-        self.partition_ids: dict[int, Gap] = _decode(store.get(META, KEY) or b"\x80")
+        self.partition_ids: dict[int, Gap] = _decode(context.store.get(META, KEY) or b"\x80")
         # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
-        replica.mend = self.settle
+        self._replica.mend = self.settle
         self._starting = True  # losses reported now were found before any row was read
-        store.report_losses(self.hear)
+        context.store.report_losses(self.hear)
         self.run()
         self._starting = False
 

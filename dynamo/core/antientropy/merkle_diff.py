@@ -24,12 +24,11 @@ Source: Dynamo §4.7.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any
 
 from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
@@ -122,20 +121,15 @@ class MerkleDiff:
     """The requesting side of a tree walk. `exchange_replies` responds."""
 
     def __init__(
-        self,
-        config: Config,
-        table: Table,
-        replica: Replica,
-        outbox: list[tuple[Any, Message]],
-        heard: Callable[[int, str], Collection[bytes]],
+        self, context: NodeContext, heard: Callable[[int, str], Collection[bytes]]
     ) -> None:
         """`heard` returns the put ids that a peer reported as superseded (see `sync_status`)."""
-        self._config = config
+        self._config = context.config
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
         self._heard = heard
-        self._table = table
-        self._replica = replica
-        self._outbox = outbox
-        self.stats = replica.stats
 
     def ask(self, walk: Walk, req: int, now_ms: int, late: int = 0) -> None:
         """Send or repeat a walk's request. `late` counts the peer's late pages (see

@@ -9,9 +9,10 @@ from __future__ import annotations
 import mmh3
 
 from dynamo.core.base import reports
-from dynamo.core.base.turn import NEVER_MS, Turn
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.ring import COPYING, Ownership
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.replica import Replica
 
 QUESTIONS_KEPT = 8  # pending requests remembered per peer
 
@@ -66,10 +67,10 @@ def partners(register: Ownership) -> tuple[str, ...]:
 class PeerProgress:
     """The sync state of every peer that shares a partition with this node."""
 
-    def __init__(self, me: str, trees: Trees, turn: Turn) -> None:
-        self._turn = turn
-        self._me = me
-        self._trees = trees
+    def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
+        self._turn = context.turn
+        self._trees = context.component(Replica).trees
         self.peers: dict[str, Peer] = {}
         # True if something changed since `exchange` last checked for work. Most steps have none,
         # and need only test this flag.

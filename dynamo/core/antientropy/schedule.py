@@ -21,7 +21,7 @@ from dynamo.core.antientropy.merkle_diff import (
 )
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -32,27 +32,19 @@ class Schedule:
     """A node's in-flight and queued tree walks."""
 
     def __init__(
-        self,
-        config: Config,
-        detector: FailureDetector,
-        evidence: SyncStatus,
-        sharing: PeerProgress,
-        copies: Copies,
-        pace: Pace,
-        walks: MerkleDiff,
-        reqs: Iterator[int],
+        self, context: NodeContext, copies: Copies, walks: MerkleDiff, reqs: Iterator[int]
     ) -> None:
         """`reqs` generates request ids and is shared with `exchange`."""
-        self._config = config
-        self._detector = detector
-        self._sync_status = evidence
-        self._peer_progress = sharing
-        self._peers = sharing.peers
+        self._config = context.config
+        self.stats = context.stats
+        self._detector = context.component(FailureDetector)
+        self._pace = context.component(Pace)
+        self._sync_status = context.component(SyncStatus)
+        self._peer_progress = context.component(PeerProgress)
+        self._peers = self._peer_progress.peers
         self._copies = copies
-        self._pace = pace
         self._walks = walks
         self._reqs = reqs
-        self.stats = walks.stats
         self._patience = PeerTimeouts()
         self._under_way: dict[int, Walk] = {}  # request -> walk awaiting the response
         self._resting: list[Walk] = []  # walks waiting for `due_ms` or the rate limit

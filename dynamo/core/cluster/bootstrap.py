@@ -24,12 +24,10 @@ majority of the founders: two that lost their disks could form a ring without th
 
 from __future__ import annotations
 
-import random
 from collections.abc import Sequence
-from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -43,22 +41,14 @@ FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
 class Bootstrap:
     """Polls the founders, and creates the ring if none of them has one."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        lineage: Lineage,
-        outbox: list[tuple[Any, m.Message]],
-        rng: random.Random,
-        founders: Sequence[str],
-    ) -> None:
-        self._cluster = cluster
-        self._lineage = lineage
-        self._outbox = outbox
-        self._rng = rng
+    def __init__(self, context: NodeContext, founders: Sequence[str]) -> None:
+        self._rng = context.rng
+        self._outbox = context.outbox
+        self._cluster = context.component(ClusterState)
+        self._lineage = context.component(Lineage)
         self._founders = sorted(founders)
-        self._settings = list(fixed_settings.effective(config).values())
-        self._round_ms = config.gossip_ms
+        self._settings = list(fixed_settings.effective(context.config).values())
+        self._round_ms = context.config.gossip_ms
         self._due_ms = 0 if founders else None
         self._round = -1
         self._unanimous = 0  # consecutive rounds
@@ -66,9 +56,9 @@ class Bootstrap:
         self._differing: dict[str, None] = {}
         self._disk = 0
         self.resolving = False  # set while no seed name resolves, so a ring could not be found
-        if cluster.name in founders:
-            stored = cluster.store.get(RING, KEY) or rng.randbytes(7)
-            cluster.store.put(RING, KEY, stored)
+        if context.name in founders:
+            stored = context.store.get(RING, KEY) or context.rng.randbytes(7)
+            context.store.put(RING, KEY, stored)
             self._disk = int.from_bytes(stored, "big")
 
     def on_ask(self, sender: str, message: m.AskFounder, born_ms: int) -> None:

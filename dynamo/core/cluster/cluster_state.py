@@ -30,12 +30,10 @@ from typing import Any
 import mmh3
 import msgspec
 
-from dynamo.core.base.config import Config
 from dynamo.core.base.frames import IDENT, LIFE_BITS
 from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
-from dynamo.core.base.store import Store
-from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.items import (
     BUCKET,
@@ -95,27 +93,23 @@ class ClusterState:
 
     def __init__(
         self,
-        config: Config,
+        context: NodeContext,
         me: Member,
         founders: Sequence[Member],
-        store: Store,
-        events: list[tuple[Any, ...]],
-        stats: Counter[str],
         keys: Mapping[str, Key] | None = None,
-        turn: Turn | None = None,
     ) -> None:
         """`founders` are the initial members of a new ring, and empty for a joining node.
 
         They apply only if the store has no ring, and `keys` only if it has no access keys.
         """
-        self._config = config
+        self._config = config = context.config
+        self.store = context.store
+        self.turn = context.turn
+        self.events = context.events
+        self.stats = context.stats
         self._founders = founders
-        self.store = store
         self.me = me
         self.name = me.name
-        self.events = events
-        self.stats = stats
-        self.turn = turn or Turn()
         self.records: dict[str, Record] = {}
         self.wishes: dict[str, DesiredStatus] = {}
         self.staged: dict[str, Staged] = {}
@@ -156,7 +150,7 @@ class ClusterState:
         self._returning: frozenset[str] = frozenset()
         self._unsettled = False  # such a node gained or lost a partition
         self.member_names: frozenset[str] = frozenset()  # the members of the ring
-        self.confirmed = store.get(RING, b"confirmed") is not None
+        self.confirmed = context.store.get(RING, b"confirmed") is not None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
         self._awaited = ""

@@ -37,16 +37,12 @@ above the longest tolerable pause; a health multiplier adds nothing to that.
 
 from __future__ import annotations
 
-import random
 from collections import OrderedDict
 from collections.abc import Iterable
 from heapq import heappop, heappush
-from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
-from dynamo.core.base.messages import Message
-from dynamo.core.base.turn import Turn
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.links import Links
 from dynamo.core.cluster.ringtime import RingTime
 
@@ -88,37 +84,26 @@ class _Peer:
 class FailureDetector:
     """Tracks peer liveness. `came_up` lists the peers that recovered since it was cleared."""
 
-    def __init__(
-        self,
-        config: Config,
-        me: str,
-        peers: Iterable[str],
-        outbox: list[tuple[Any, Message]],
-        events: list[tuple[Any, ...]],
-        stats: dict[str, int],
-        rng: random.Random,
-        now_ms: int,
-        turn: Turn | None = None,
-    ) -> None:
-        self._config = config
-        self._turn = turn or Turn()
-        self._me = me
-        self._outbox = outbox
-        self._events = events
-        self._rng = rng
+    def __init__(self, context: NodeContext, peers: Iterable[str]) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._rng = context.rng
+        self._turn = context.turn
+        self._outbox = context.outbox
+        self._events = context.events
+        self.stats = context.stats
         self._peers: dict[str, _Peer] = {}
         # (when, ordinal, name): one current timer per peer, plus stale ones that are skipped.
         self._timers: list[tuple[int, int, str]] = []
         self._ordinal = 0
-        self._pace_ms = config.probe_ms // PROBES_MAX
-        self._slot_ms = now_ms  # the latest send time assigned to a probe
+        self._pace_ms = context.config.probe_ms // PROBES_MAX
+        self._slot_ms = context.started_ms  # the latest send time assigned to a probe
         # local sequence number -> (requester, its sequence number, target, deadline)
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
-        self._ran_ms = now_ms
-        self._due_ms = now_ms  # `run` has no work before this time
+        self._ran_ms = context.started_ms
+        self._due_ms = context.started_ms  # `run` has no work before this time
         self._seq = 0
         self._absent = 0
-        self.stats = stats
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
         self.links = Links()
@@ -127,7 +112,7 @@ class FailureDetector:
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
         self.peers_not_up = 0  # number of peers that are not UP; 0 allows a fast path
-        self.follow(peers, now_ms)
+        self.follow(peers, context.started_ms)
 
     # --- monitored peers ----------------------------------------------------------------------
 

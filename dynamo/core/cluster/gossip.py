@@ -44,8 +44,8 @@ import msgspec
 
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -88,34 +88,26 @@ class _Met:
 class Gossip:
     """Exchanges the cluster state with peers."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        detector: FailureDetector,
-        outbox: list[tuple[Any, Message]],
-        rng: random.Random,
-        seeds: tuple[str, ...] | list[str] = (),
-    ) -> None:
+    def __init__(self, context: NodeContext, seeds: tuple[str, ...] | list[str] = ()) -> None:
         """`seeds` are "host:port" peer addresses to ask for the cluster state."""
-        self._config = config
-        self._cluster = cluster
-        self.releases = Releases(cluster)
-        cluster.turn.grouped = cluster.store.get(META, groups.IN_USE) is not None
-        self._detector = detector
-        self._outbox = outbox
-        self._rng = random.Random(rng.getrandbits(64))
-        self._life = rng.getrandbits(32)
-        own = f"{cluster.me.host}:{cluster.me.peer_port}"
+        self._config = context.config
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._detector = context.component(FailureDetector)
+        self.releases = Releases(self._cluster)
+        context.turn.grouped = context.store.get(META, groups.IN_USE) is not None
+        self._rng = random.Random(context.rng.getrandbits(64))
+        self._life = context.rng.getrandbits(32)
+        own = f"{self._cluster.me.host}:{self._cluster.me.peer_port}"
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds) if seed != own]
         self._discovers = False
-        self._promise = list(fixed_settings.effective(config).values())
-        self.stats = cluster.stats
+        self._promise = list(fixed_settings.effective(context.config).values())
         self.rounds = 0
         self.now_ms = 0
         self._due_ms = 0
         self._news_due_ms = 0
-        self._first_wait_ms = min(FIRST_RETRY_MS, config.gossip_ms)
+        self._first_wait_ms = min(FIRST_RETRY_MS, context.config.gossip_ms)
         self._hurried: dict[str, None] = {}
         self._met: dict[str, _Met] = {}
         self._peers: list[str] = []

@@ -23,6 +23,7 @@ import msgspec
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
@@ -46,21 +47,21 @@ def same_ring(one: tuple[int, ...], other: tuple[int, ...]) -> bool:
 class Lineage:
     """This disk's origin. The transport passes each peer frame through `stamp` or `admit`."""
 
-    def __init__(self, cluster: ClusterState, gossip: Gossip, has_data: bool) -> None:
-        self._cluster = cluster
-        self._gossip = gossip
+    def __init__(self, context: NodeContext, has_data: bool) -> None:
+        self._cluster = context.component(ClusterState)
+        self._gossip = context.component(Gossip)
         self._foreign: dict[str, int] = {}  # node name -> when it was last rejected
         self._header: list[Message] = []
         self._superseded = False
-        if stored := cluster.store.get(RING, KEY):
+        if stored := context.store.get(RING, KEY):
             origin = _decode(stored)
         else:
-            origin = PLAIN if cluster.confirmed else m.Origin(None, FRESH)
+            origin = PLAIN if self._cluster.confirmed else m.Origin(None, FRESH)
         ring, generation = origin.ring, origin.generation
-        if ring is None and cluster.wishes:
+        if ring is None and self._cluster.wishes:
             ring = ()
         if generation == FRESH and has_data:
-            generation = cluster.generation(cluster.name)
+            generation = self._cluster.generation(context.name)
         self.origin = origin
         self._save(ring, generation)
         self.follow()

@@ -9,16 +9,16 @@ from functools import partial
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import INVALID, KEY_TOO_LONG, OVERLOADED, WRONG_TYPE
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import completed, mismatch, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import GROUPS, SINCE
-from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Table
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
@@ -32,32 +32,21 @@ from dynamo.core.values.convergent import CONVERGENT
 class Dispatch:
     """Gives each request to `Writes` or `Reads`, or refuses it."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        gossip: Gossip,
-        writes: Writes,
-        reads: Reads,
-        pacer: Pacer,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._routing = routing
-        self._operations = operations
-        self._replies = replies
-        self._turn = cluster.turn
-        self._stats = cluster.stats
-        self._me = routing.me
-        self._table = routing.table
-        self._gossip = gossip
-        self._releases = gossip.releases
-        self._writes = writes
-        self._reads = reads
-        self._pacer = pacer
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
+        self._table = context.component(Table)
+        self._gossip = context.component(Gossip)
+        self._writes = context.component(Writes)
+        self._reads = context.component(Reads)
+        self._pacer = context.component(Pacer)
+        self._releases = self._gossip.releases
 
     def on_request(self, client: Client, asked: m.Put | m.Get, born_ms: int) -> None:
         """PUT or GET from a client of this node."""

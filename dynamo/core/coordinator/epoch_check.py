@@ -28,9 +28,10 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, read_register
-from dynamo.core.cluster.ring import Ownership
+from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 
@@ -40,13 +41,13 @@ REFUSALS_MAX = 32  # enough for every old and new replica at every phase of a mo
 class EpochCheck:
     """Handles epoch rejections and the ownership records that they carry."""
 
-    def __init__(self, cluster: ClusterState, operations: Operations, replies: Replies) -> None:
-        self._cluster = cluster
-        self._operations = operations
-        self._replies = replies
-        self._turn = cluster.turn
-        self._table = cluster.table
-        self.stats = cluster.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._turn = context.turn
+        self.stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
+        self._table = context.component(Table)
 
     def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
         """Adopt the peer's ownership record or send it ours, then retry."""

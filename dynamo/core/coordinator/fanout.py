@@ -37,7 +37,6 @@ Source: Dynamo §4.5-4.6.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     BLIND,
     DURABLE,
@@ -49,6 +48,9 @@ from dynamo.core.base.messages import (
     TIMED_OUT,
     UNAVAILABLE,
 )
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import Put
@@ -66,28 +68,19 @@ from dynamo.core.values.records import CHECK_BYTES
 class Fanout:
     """Replicates puts coordinated by this node and counts their acknowledgements."""
 
-    def __init__(
-        self,
-        config: Config,
-        replica: Replica,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        visibility: Visibility,
-        copy: LocalCopy,
-    ) -> None:
-        self._config = config
-        self._replica = replica
-        self._detector = routing.detector
-        self._routing = routing
-        self._operations = operations
-        self.replies = replies
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._me = routing.me
-        self._table = routing.table
-        self.copy = copy
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self.replies = context.component(Replies)
+        self._visibility = context.component(Visibility)
+        self._table = context.component(Table)
+        self.copy = context.component(LocalCopy)
 
     def begin(self, op: Put) -> None:
         """Start replicating a put that was just stored locally."""

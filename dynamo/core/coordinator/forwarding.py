@@ -22,6 +22,7 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.ring import Ownership
@@ -199,21 +200,13 @@ class Forward(Operation):
 class Forwarding:
     """Forwards requests and relays their responses."""
 
-    def __init__(
-        self,
-        config: Config,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        turn: Turn,
-        stats: dict[str, int],
-    ) -> None:
-        self._config = config
-        self._routing = routing
-        self._operations = operations
-        self._replies = replies
-        self._turn = turn
-        self._stats = stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._turn = context.turn
+        self._stats = context.stats
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
 
     def pass_on(
         self,

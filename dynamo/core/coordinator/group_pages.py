@@ -11,8 +11,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
-from dynamo.core.base.store import Store
 from dynamo.core.coordinator.scanning import ANSWER_BYTES, PAGE_BYTES, ROWS_MAX, Row, Scanning
 from dynamo.core.rows.replica import Replica
 
@@ -32,10 +32,10 @@ class Page(NamedTuple):
 class GroupPages:
     """Reads pages of up to ROWS_MAX rows, including the tombstones that it skips."""
 
-    def __init__(self, store: Store, replica: Replica, scanning: Scanning) -> None:
-        self._store = store
-        self._replica = replica
-        self._scanning = scanning
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self._replica = context.component(Replica)
+        self._scanning = context.component(Scanning)
         self._step = self._step_rows = 0
 
     def read(self, head: bytes, span: m.Span) -> Page:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo.core.base.messages import BLIND
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.hints.hints import Hints
@@ -23,12 +24,12 @@ class Held(NamedTuple):
 class LocalCopy:
     """Reads and writes this node's row or hint for a key."""
 
-    def __init__(self, replica: Replica, me: str, table: Table, hints: Hints) -> None:
-        self._replica = replica
-        self._turn = replica.turn
-        self._me = me
-        self._table = table
-        self.hints = hints
+    def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
+        self._turn = context.turn
+        self._replica = context.component(Replica)
+        self._table = context.component(Table)
+        self.hints = context.component(Hints)
 
     def obj(self, skey: bytes, is_owner: bool) -> bytes:
         """The object held, b"" for none."""

@@ -23,14 +23,13 @@ from collections.abc import Callable
 from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
-from dynamo.core.coordinator.routing import Routing
 
 # Costs are in bytes of stored value. Cheaper writes start immediately.
 PACED_BYTES_MIN = 16 << 10
@@ -66,24 +65,16 @@ class Queued(Operation):
 class Pacer:
     """The window and the queue of one node."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        copy: LocalCopy,
-    ) -> None:
-        self._config = config
-        self._table = cluster.table
-        self._turn = cluster.turn
-        self._stats = cluster.stats
-        self._me = routing.me
-        self._detector = routing.detector
-        self._operations = operations
-        self._replies = replies
-        self._copy = copy
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._table = context.component(Table)
+        self._detector = context.component(FailureDetector)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
+        self._copy = context.component(LocalCopy)
         self._queue: dict[Queued, None] = {}
         self._queue_bytes = 0
         self._started: list[tuple[int, int, int]] = []  # operation number, cost, start time

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator import group_pages
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.group_pages import GroupPages, Page
@@ -64,27 +65,17 @@ class Listing(Operation):
 class Ranges:
     """Handles RANGE as a coordinator, and LIST_RANGE as a replica."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        dispatch: Dispatch,
-        pages: GroupPages,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._routing = routing
-        self._operations = operations
-        self._replies = replies
-        self._dispatch = dispatch
-        self._pages = pages
-        self._table = cluster.table
-        self._me = cluster.name
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
+        self._dispatch = context.component(Dispatch)
+        self._pages = context.component(GroupPages)
+        self._table = context.component(Table)
 
     def on_range(self, client: bytes, asked: m.Range, born_ms: int) -> None:
         """Start a listing, or reject it."""

@@ -32,10 +32,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import BRIEF, DIRECT, EXPLAIN, REPAIR_FIRST, SAME, SLOPPY, TIMED_OUT
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
@@ -141,33 +143,22 @@ class Get(Operation):
 class Reads:
     """Coordinates gets and read repair."""
 
-    def __init__(
-        self,
-        config: Config,
-        replica: Replica,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        visibility: Visibility,
-        forwarding: Forwarding,
-        copy: LocalCopy,
-        serving: Serving,
-    ) -> None:
-        self._config = config
-        self._replica = replica
-        self._detector = routing.detector
-        self._routing = routing
-        self._operations = operations
-        self.replies = replies
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._me = routing.me
-        self._table = routing.table
-        self._forwarding = forwarding
-        self._copy = copy
-        self._serving = serving
-        self._p99_ms = float(config.hedge_ms_max)
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self.replies = context.component(Replies)
+        self._visibility = context.component(Visibility)
+        self._table = context.component(Table)
+        self._forwarding = context.component(Forwarding)
+        self._copy = context.component(LocalCopy)
+        self._serving = context.component(Serving)
+        self._p99_ms = float(context.config.hedge_ms_max)
         self._behind: dict[str, int] = {}  # unsynced replica -> when to prefer it again
 
     def start(self, client: Client, asked: m.Get, deadline_ms: int, forwarded: bool) -> None:

@@ -16,11 +16,12 @@ from typing import Any
 from zlib import crc32
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.messages import INVALID, OVERLOADED
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.releases import RELAYED_STATUS, SINCE, Releases
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.releases import RELAYED_STATUS, SINCE
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS
 
@@ -34,13 +35,11 @@ _RESPONSES: m.Kinds = frozenset((m.ScanIs, m.StatusIs, m.RingIs, m.Failed))
 class Relay:
     """Passes requests to the node that they name, and responses back to their clients."""
 
-    def __init__(
-        self, config: Config, cluster: ClusterState, releases: Releases, replies: Replies
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._releases = releases
-        self._replies = replies
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._cluster = context.component(ClusterState)
+        self._replies = context.component(Replies)
+        self._releases = context.component(Gossip).releases
         self._pending: dict[tuple[str, int], Any] = {}  # (node, request number) -> client
         self._count = 0
         # The components that serve relayed requests. They reply with `respond` or `fail`.

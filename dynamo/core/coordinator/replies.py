@@ -10,16 +10,16 @@ from dynamo.core.base.messages import (
     OVERLOADED,
     Message,
 )
-from dynamo.core.base.turn import Turn
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS, Client
 
 
 class Replies:
     """The outgoing messages of the current step."""
 
-    def __init__(self, turn: Turn, outbox: list[tuple[Any, Message]]) -> None:
-        self._turn = turn
-        self.outbox = outbox  # sent after the commit
+    def __init__(self, context: NodeContext) -> None:
+        self._turn = context.turn
+        self.outbox = context.outbox  # sent after the commit
         self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
 
     def reply(self, client: Client, message: Message, step: int = -1) -> None:

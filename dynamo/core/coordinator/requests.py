@@ -24,8 +24,8 @@ from dynamo.core.base.messages import (
     INVALID,
     UNAVAILABLE,
 )
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 
@@ -128,11 +128,11 @@ class Operation:
 class Operations:
     """The operations in flight on this node, and their timers."""
 
-    def __init__(self, turn: Turn, life: int) -> None:
-        self._turn = turn
+    def __init__(self, context: NodeContext) -> None:
+        self._turn = context.turn
         self.pending: dict[int, Operation] = {}
         self.bytes_held = 0
-        self._seq = life
+        self._seq = context.request_id_base
         self._due: dict[int, list[Operation]] = {}  # operations by wake-up time
         self._times: list[int] = []  # a heap of the keys of `_due`
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import (
     NOT_READY,
-    Message,
 )
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.requests import Refused
@@ -17,19 +15,12 @@ from dynamo.core.coordinator.requests import Refused
 class Routing:
     """This node's view of partition ownership and peer reachability."""
 
-    def __init__(
-        self,
-        me: str,
-        table: Table,
-        detector: FailureDetector,
-        outbox: list[tuple[Any, Message]],
-        stats: dict[str, int],
-    ) -> None:
-        self.me = me
-        self.table = table
-        self.detector = detector
-        self._outbox = outbox
-        self._stats = stats
+    def __init__(self, context: NodeContext) -> None:
+        self.me = context.name
+        self._outbox = context.outbox
+        self._stats = context.stats
+        self.table = context.component(Table)
+        self.detector = context.component(FailureDetector)
 
     def unheard(self) -> Refused:
         """The error for a partition whose ownership this node does not know yet."""

@@ -29,13 +29,13 @@ from typing import Any
 
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import INVALID, OVERLOADED
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import skey_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.relay import RELAYS_MAX as RELAYS_MAX
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.visibility import Visibility
@@ -56,29 +56,20 @@ Row = tuple[bytes, int, bytes]  # storage key, space, record
 class Scanning:
     """Serves SCAN requests from a bounded queue, with bounded work per step."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        relay: Relay,
-        visibility: Visibility,
-        hints: Hints,
-        store: Store,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._relay = relay
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._me = cluster.name
-        self._table = cluster.table
-        self._hints = hints
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._store = context.store
+        self._turn = context.turn
+        self._stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._relay = context.component(Relay)
+        self._visibility = context.component(Visibility)
+        self._table = context.component(Table)
+        self._hints = context.component(Hints)
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
-        relay.handlers[m.Scan] = self.on_scan
+        self._relay.handlers[m.Scan] = self.on_scan
 
     def on_scan(self, client: Any, message: m.Scan, born_ms: int) -> None:
         """Queue a scan request or reject it."""

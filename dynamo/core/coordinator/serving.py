@@ -14,7 +14,6 @@ Source: Dynamo §4.5-4.6.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     BRIEF,
     HINT_REFUSED,
@@ -27,10 +26,11 @@ from dynamo.core.base.messages import (
     SYNCED_IF_KEPT,
     Malformed,
 )
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, as_values
@@ -46,29 +46,19 @@ from dynamo.core.values.records import CHECK_BYTES
 class Serving:
     """The replica's side of puts and gets."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        routing: Routing,
-        replies: Replies,
-        visibility: Visibility,
-        copy: LocalCopy,
-        store: Store,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._routing = routing
-        self._replies = replies
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._me = routing.me
-        self._table = routing.table
-        self.copy = copy
-        self.store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self.store = context.store
+        self._turn = context.turn
+        self._stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._routing = context.component(Routing)
+        self._replies = context.component(Replies)
+        self._visibility = context.component(Visibility)
+        self._table = context.component(Table)
+        self.copy = context.component(LocalCopy)
 
     def on_replicate(self, sender: str, message: m.Replicate, born_ms: int) -> None:
         """Store an object from another node, as a replica or as a hint."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NEWEST
@@ -14,11 +15,11 @@ from dynamo.core.values.newest import shown as last_write
 class Visibility:
     """Hides tombstones, expired values and superseded writes, and seals contexts."""
 
-    def __init__(self, secret: bytes, cluster: ClusterState, replica: Replica) -> None:
+    def __init__(self, context: NodeContext, secret: bytes) -> None:
+        self._turn = context.turn
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
         self.secret = secret
-        self._cluster = cluster
-        self._replica = replica
-        self._turn = replica.turn
 
     def keeps_newest(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""

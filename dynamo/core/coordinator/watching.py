@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.waiters import TICK_MS, Waiters
 from dynamo.core.rows.replica import Replica
@@ -26,16 +27,14 @@ from dynamo.core.rows.replica import Replica
 class Watching:
     """Serves WAIT requests for the partitions that this node replicates."""
 
-    def __init__(
-        self, config: Config, cluster: ClusterState, replica: Replica, replies: Replies, life: int
-    ) -> None:
-        self.waiters = Waiters(life, self._send)
-        self._config = config
-        self._cluster = cluster
-        self._table = cluster.table
-        self._turn = cluster.turn
-        self._replica = replica
-        self._replies = replies
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._turn = context.turn
+        self._cluster = context.component(ClusterState)
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
+        self._replies = context.component(Replies)
+        self.waiters = Waiters(context.request_id_base, self._send)
         self._table_changes = self._table.changes
         self._review_ms = 0
 

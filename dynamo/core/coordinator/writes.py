@@ -35,7 +35,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     AUTO,
     BAD_CONTEXT,
@@ -57,13 +56,14 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Ownership
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -101,36 +101,23 @@ PURGED_ACTORS_MAX = 8
 class Writes:
     """Validates puts and stores them locally, then passes them to `Fanout`."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        visibility: Visibility,
-        forwarding: Forwarding,
-        copy: LocalCopy,
-        fanout: Fanout,
-        store: Store,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._detector = routing.detector
-        self._routing = routing
-        self._operations = operations
-        self.replies = replies
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._stats = replica.stats
-        self._me = routing.me
-        self._table = routing.table
-        self._forwarding = forwarding
-        self._copy = copy
-        self._fanout = fanout
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._store = context.store
+        self._turn = context.turn
+        self._stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self.replies = context.component(Replies)
+        self._visibility = context.component(Visibility)
+        self._table = context.component(Table)
+        self._forwarding = context.component(Forwarding)
+        self._copy = context.component(LocalCopy)
+        self._fanout = context.component(Fanout)
 
     # --- validation and routing -----------------------------------------------------------------
 

@@ -32,16 +32,17 @@ Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
-from dynamo.core.base.config import Config
-from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT, Message
+from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Table
 from dynamo.core.hints.hints import Hints, with_hint_target
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
@@ -67,26 +68,17 @@ class Sent(NamedTuple):
 class HintDelivery:
     """Tracks hint deliveries and reroutes hints after ownership changes."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        hints: Hints,
-        replica: Replica,
-        detector: FailureDetector,
-        outbox: list[tuple[Any, Message]],
-        life: int,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._table = cluster.table
-        self._hints = hints
-        self._replica = replica
-        self._detector = detector
-        self._outbox = outbox
-        self._seq = life | RequestIds.HINTS
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._table = context.component(Table)
+        self._hints = context.component(Hints)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._seq = context.request_id_base | RequestIds.HINTS
         self._now_ms = 0
-        self.stats = replica.stats
         self._seen = (-1, -1)  # the ring state that `astray` was computed from
         self._sent: dict[int, Sent] = {}  # request -> delivery
 

@@ -24,10 +24,9 @@ from collections.abc import Iterable
 import msgspec
 
 from dynamo.core.base import groups
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, QUARANTINE
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.kept import keep
@@ -47,13 +46,13 @@ NOTHING = dvv.encode([])
 class Hints:
     """A node's stored hints, indexed by target replica."""
 
-    def __init__(self, config: Config, table: Table, store: Store, replica: Replica) -> None:
-        self._config = config
-        self._table = table
-        self._store = store
-        self._replica = replica
-        self.events = replica.events
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._store = context.store
+        self.events = context.events
+        self.stats = context.stats
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.owed: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
         self.partition_counts: dict[
@@ -68,8 +67,8 @@ class Hints:
         self.astray: dict[int, bytes] = {}
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
-        self.has_work = self._replica.turn.awake = True
-        for skey, record in list(store.scan(HINTS)):
+        self.has_work = context.turn.awake = True
+        for skey, record in list(context.store.scan(HINTS)):
             row = self.read(skey, record)
             if row is not None:
                 for hint_target in row.hint_targets:

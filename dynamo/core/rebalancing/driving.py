@@ -11,19 +11,18 @@ passes through `cluster_state` to `moves`, which selects the next task.
 
 from __future__ import annotations
 
-import random
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo.core.antientropy.copying import Copy
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, Table
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import (
@@ -118,31 +117,20 @@ class Move:
 class Driver:
     """A node's active, queued and retrying moves."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        exchange: Exchange,
-        elector: Acceptor,
-        outbox: list[tuple[Any, Message]],
-        rng: random.Random,
-        life: int,
-        now_ms: int,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._table = cluster.table
-        self._me = cluster.name
-        self._replica = replica
-        self._exchange = exchange
-        self._elector = elector
-        self._ballots = elector.ballots
-        self._outbox = outbox
-        self._rng = rng
-        self._seq = life | RequestIds.MOVES
-        self.stats = cluster.stats
-        self.now_ms = now_ms
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._rng = context.rng
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._cluster = context.component(ClusterState)
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
+        self._exchange = context.component(Exchange)
+        self._elector = context.component(Acceptor)
+        self._ballots = self._elector.ballots
+        self._seq = context.request_id_base | RequestIds.MOVES
+        self.now_ms = context.started_ms
         self.has_work = True  # `moves` must look for work again
         # partition -> (replicas last proposed, consecutive proposals of them, time)
         self._begun: dict[int, tuple[tuple[str, ...], int, int]] = {}

@@ -23,22 +23,19 @@ others. Competing proposers retry after a random delay.
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
 from dynamo.core.antientropy.copying import Copy
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import reports
-from dynamo.core.base.config import Config
-from dynamo.core.base.messages import Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import arrived
-from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership
+from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, Table
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
-from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
-from dynamo.core.safety.paxos import NO, UNSYNCED, Acceptor
+from dynamo.core.safety.paxos import NO, UNSYNCED
 
 # A move is reported as stalled after this many attempts, or this long without progress in one.
 STALLED_TRIES, STALLED_TRY_MS = 6, 60_000
@@ -50,31 +47,19 @@ VIEW_MAX = 256
 class Moves:
     """Decides which partitions this node moves, and when."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        detector: FailureDetector,
-        exchange: Exchange,
-        elector: Acceptor,
-        outbox: list[tuple[Any, Message]],
-        rng: random.Random,
-        life: int,
-        now_ms: int,
-    ) -> None:
-        self._config = config
-        self._cluster = cluster
-        self._table = cluster.table
-        self._me = cluster.name
-        self._detector = detector
-        self._exchange = exchange
-        self.driver = Driver(config, cluster, replica, exchange, elector, outbox, rng, life, now_ms)
-        self.now_ms = now_ms
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._cluster = context.component(ClusterState)
+        self._table = context.component(Table)
+        self._detector = context.component(FailureDetector)
+        self._exchange = context.component(Exchange)
+        self.driver = Driver(context)
+        self.now_ms = context.started_ms
         # Partitions that this node may have to take over after a timeout or a peer's failure ->
         # (ownership record, time first seen).
         self._watched: dict[int, tuple[Ownership, int]] = {}
-        self._watch_ms = now_ms
+        self._watch_ms = context.started_ms
         self._due_ms = 0
         self._people = -1
         self._standing: tuple[Any, ...] = ()

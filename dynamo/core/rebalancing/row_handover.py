@@ -40,11 +40,10 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -124,31 +123,19 @@ class _Orphan:
 class RowHandover:
     """Offers leftover rows to their replicas and accepts offers from other nodes."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        detector: FailureDetector,
-        operations: Operations,
-        outbox: list[tuple[Any, m.Message]],
-        hints: Hints,
-        marks: Marks,
-        store: Store,
-        life: int,
-    ) -> None:
-        self._operations = operations
-        self._marks = marks
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._trees = replica.trees
-        self._store = store
-        self._detector = detector
-        self._hints = hints
-        self._outbox = outbox
-        self._seq = life | RequestIds.ROW_HANDOVER
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._store = context.store
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._operations = context.component(Operations)
+        self._marks = context.component(Marks)
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._hints = context.component(Hints)
+        self._trees = self._replica.trees
+        self._seq = context.request_id_base | RequestIds.ROW_HANDOVER
         self._now_ms = 0
         self._partitions: dict[int, _Orphan] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)

@@ -24,16 +24,12 @@ Sources: riak_kv#679, #1094, #1643 (actor reuse).
 
 from __future__ import annotations
 
-import random
 from hashlib import blake2b
-from typing import Any
 
 import msgspec
 
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
-from dynamo.core.base.store import Store
-from dynamo.core.base.turn import Turn
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.rows.trust import Trust
@@ -52,29 +48,20 @@ def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
 class Identity:
     """A replica's actors, boot number and per-partition sync flags."""
 
-    def __init__(
-        self,
-        config: Config,
-        store: Store,
-        rng: random.Random,
-        events: list[tuple[Any, ...]],
-        stats: dict[str, int],
-        turn: Turn,
-        ids: PutIds,
-    ) -> None:
-        self._config = config
-        self._store = store
+    def __init__(self, context: NodeContext, ids: PutIds) -> None:
+        self._config = context.config
+        self._store = context.store
+        self._rng = context.rng
+        self.turn = context.turn
+        self.events = context.events
+        self.stats = context.stats
         self._ids = ids
-        self.events = events
-        self.stats = stats
-        self.turn = turn
-        self._rng = rng
         self._prefixes: dict[int, bytes] = {}
         self._doubted: dict[int, None] = {}  # partitions that became unsynced in this step
         self.has_work = False  # `_doubted` has entries, or `trust.grown` has just become true
         self.trust = Trust()
         self.lapsed: dict[bytes, None] = {}  # prefixes of actors whose rows were lost from disk
-        self.retired_actors = RetiredActors(store)
+        self.retired_actors = RetiredActors(context.store)
         self._open()
 
     def _open(self) -> None:

@@ -10,10 +10,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
-from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
 PUT_ID_BYTES = 16
@@ -35,18 +34,12 @@ TOLD_MAX = 50_000  # maximum ids per response to a new replica; each partition's
 class PutIds:
     """A store's superseded put ids, which are kept in `superseded_ids`."""
 
-    def __init__(
-        self,
-        config: Config,
-        store: Store,
-        stats: dict[str, int],
-        read_object: Callable[[bytes], bytes],
-    ) -> None:
-        self._config = config
-        self._memory_ms = config.id_memory_ms
-        self._store = store
+    def __init__(self, context: NodeContext, read_object: Callable[[bytes], bytes]) -> None:
+        self._config = context.config
+        self._store = context.store
+        self.stats = context.stats
+        self._memory_ms = context.config.id_memory_ms
         self._read_object = read_object  # storage key -> the stored object, or b""
-        self.stats = stats
         self._now = 0
         # put id -> expiry time << ARC_BITS | partition
         self.superseded_ids: dict[bytes, int] = {}

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import USUAL_BYTES_PER_S, Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
@@ -42,17 +42,17 @@ LIFE_BYTES = 8
 class Recount:
     """Keeps a store's Merkle trees accurate across restarts."""
 
-    def __init__(self, replica: Replica, store: Store, pace: Pace) -> None:
-        self._pace = pace
-        self._replica = replica
-        self._store = store
-        self._trees = replica.trees
-        self._expiry_index = replica.expiry_index
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self.stats = context.stats
+        self._pace = context.component(Pace)
+        self._replica = context.component(Replica)
+        self._trees = self._replica.trees
+        self._expiry_index = self._replica.expiry_index
         self._ran_ms = self._pause_ms = 0
         self._urgent = False
         whole = self._load()
-        store.delete_range(TREES, b"", None)
+        context.store.delete_range(TREES, b"", None)
         if not whole:
             for partition in self._populated():
                 self._trees.begin(partition)

@@ -11,16 +11,12 @@ Source: Dynamo §4.4.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 from dynamo.core.base import groups
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
-from dynamo.core.base.store import Store
-from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
 from dynamo.core.rows.identity import Identity
@@ -42,29 +38,20 @@ Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 class Replica:
     """A node's object rows, with their Merkle trees, expiry index, identity and put ids."""
 
-    def __init__(
-        self,
-        config: Config,
-        store: Store,
-        rng: random.Random,
-        events: list[tuple[Any, ...]],
-        stats: dict[str, int],
-        turn: Turn,
-    ) -> None:
-        self._config = config
-        self._store = store
-        self._rng = rng
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._store = store = context.store
+        self._rng = context.rng
+        self.turn = context.turn
+        self.events = context.events
+        self.stats = context.stats
         self._now = 0
-        self.events = events
-        self.stats = stats
-        self.turn = turn
         self.watched = False  # whether a client is watching any key on this node
         self.written: list[bytes] = []  # if so, the storage keys written in this step
-        self.ids = PutIds(config, store, stats, self.obj)
-        self.superseded_ids = (
-            self.ids.superseded_ids
-        )  # the same dict: every read and merge consults it
-        self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
+        self.ids = PutIds(context, self.obj)
+        # The same dict: every read and merge consults it.
+        self.superseded_ids = self.ids.superseded_ids
+        self.identity = Identity(context, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # the disk has lost rows, and `mend` must process the loss

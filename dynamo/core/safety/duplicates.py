@@ -39,10 +39,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, NAME
@@ -74,25 +73,16 @@ def _check(claim: m.Claim) -> None:
 class Duplicates:
     """Tracks competing claims to this node's name and to other members' names."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        detector: FailureDetector,
-        store: Store,
-        outbox: list[tuple[Any, Message]],
-        ident: int,
-        now_ms: int,
-    ) -> None:
+    def __init__(self, context: NodeContext, ident: int) -> None:
         """`ident` is the random part of this process's boot id."""
-        self._cluster = cluster
-        self._detector = detector
-        self._remind_ms = REMIND_ROUNDS * config.gossip_ms
-        self._answer_ms = config.probe_timeout_ms
-        self._store = store
-        self._outbox = outbox
+        self._store = context.store
+        self._outbox = context.outbox
+        self._cluster = context.component(ClusterState)
+        self._detector = context.component(FailureDetector)
+        self._remind_ms = REMIND_ROUNDS * context.config.gossip_ms
+        self._answer_ms = context.config.probe_timeout_ms
         self._ident = ident
-        self._me = me = cluster.me
+        self._me = me = self._cluster.me
         self.rank = ASKING
         # A node with an empty or old disk may know the ring only through its seed addresses.
         self.seeds: Callable[[], list[str]] = list
@@ -111,13 +101,13 @@ class Duplicates:
         self._heard: dict[str, dict[str, tuple[m.Claim, int]]] = {}
         self._known: dict[str, str] = {}  # name -> peer address at the last `follow`
         own = f"@{me.host}:{me.peer_port}"
-        before = store.get(META, b"place")
-        last = before.decode() if before is not None else cluster.last_place
+        before = context.store.get(META, b"place")
+        last = before.decode() if before is not None else self._cluster.last_place
         self._places = [last] if last not in ("", own) else []
         # While this is true, the process sends only claims to other nodes.
         self.silent = bool(self._places)
-        self._until_ms = now_ms + config.probe_timeout_ms
-        self._due_ms = now_ms
+        self._until_ms = context.started_ms + context.config.probe_timeout_ms
+        self._due_ms = context.started_ms
 
     # --- this process -----------------------------------------------------------------------------
 

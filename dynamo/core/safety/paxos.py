@@ -58,15 +58,15 @@ Source: Lamport, Paxos made simple, 2001.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
-from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, read_register
@@ -227,19 +227,19 @@ _decode = msgspec.msgpack.Decoder(tuple[int, int, int, int]).decode
 class Ballots:
     """This node's promises and votes. Callers must sync them before responding (V2)."""
 
-    def __init__(self, cluster: ClusterState, replica: Replica, store: Store, now_ms: int) -> None:
-        self._cluster = cluster
-        self._me = cluster.name
-        self._replica = replica
-        self._store = store
-        self._new_ms = self.now_ms = now_ms
-        partitions = cluster.table.partitions
+    def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
+        self._store = context.store
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._new_ms = self.now_ms = context.started_ms
+        partitions = self._cluster.table.partitions
         # Partitions for which this store may have lost its promises (V7).
         self._unsure = bytes(
-            0 if replica.identity.synced(partition) else 1 for partition in range(partitions)
+            0 if self._replica.identity.synced(partition) else 1 for partition in range(partitions)
         )
         self._held: dict[int, Held] = {}
-        for key, value in list(store.scan(RING, b"b/", b"b0")):
+        for key, value in list(context.store.scan(RING, b"b/", b"b0")):
             self._held[int(key[2:])] = Held(*_decode(value))
 
     def forget(self, now_ms: int) -> None:
@@ -314,12 +314,10 @@ class Ballots:
 class Acceptor:
     """The Paxos acceptor. It responds only after its state is on disk (V2)."""
 
-    def __init__(
-        self, cluster: ClusterState, ballots: Ballots, outbox: list[tuple[Any, Message]]
-    ) -> None:
-        self._cluster = cluster
-        self._outbox = outbox
-        self.ballots = ballots
+    def __init__(self, context: NodeContext) -> None:
+        self._outbox = context.outbox
+        self._cluster = context.component(ClusterState)
+        self.ballots = context.component(Ballots)
 
     def on_register(self, sender: str, message: m.Register, born_ms: int) -> None:
         """Adopt an ownership record and report the current one once it is on disk."""

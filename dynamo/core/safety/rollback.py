@@ -34,8 +34,8 @@ Sources: Cassandra's generation; riak_kv#679, #1094.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, Boot
@@ -53,47 +53,37 @@ VOUCHERS = 3  # enough for any ring size, because each peer also has what others
 class Rollback:
     """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        ballots: Ballots,
-        gossip: Gossip,
-        duplicates: Duplicates,
-        ident: int,
-        now_ms: int,
-    ) -> None:
+    def __init__(self, context: NodeContext, ident: int) -> None:
         """`ident` consists of LIFE_BITS random bits."""
-        self._duplicates = duplicates
-        self._cluster = cluster
-        self._replica = replica
-        self._trust = replica.trust
-        self._ballots = ballots
-        self._gossip = gossip
+        self._duplicates = context.component(Duplicates)
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._ballots = context.component(Ballots)
+        self._gossip = context.component(Gossip)
+        self._trust = self._replica.trust
         self._ident = ident
         self.remembered: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
         self._empty_pending = False  # the empty disk has not been logged yet
-        known = cluster.lives.get(cluster.name)
-        self._begin(max(replica.identity.boot, known.number + 1 if known is not None else 1))
-        self._beat_ms = BEAT_ROUNDS * config.gossip_ms
-        self._beat_due_ms = now_ms + self._beat_ms
-        self._wait_ms = min(WAIT_MS, config.suspicion_ms)
-        self._due_ms = now_ms + self._wait_ms
-        self._met = (replica.trust.renewed and not replica.trust.cautious) or not self._others()
-        gossip.asking = not self._met
+        known = self._cluster.lives.get(context.name)
+        self._begin(max(self._replica.identity.boot, known.number + 1 if known is not None else 1))
+        self._beat_ms = BEAT_ROUNDS * context.config.gossip_ms
+        self._beat_due_ms = context.started_ms + self._beat_ms
+        self._wait_ms = min(WAIT_MS, context.config.suspicion_ms)
+        self._due_ms = context.started_ms + self._wait_ms
+        self._met = (self._trust.renewed and not self._trust.cautious) or not self._others()
+        self._gossip.asking = not self._met
         # The rollback check waits until the check for a duplicate process has finished.
-        self._held_back = duplicates.silent
+        self._held_back = self._duplicates.silent
         if self._held_back:
-            if not replica.trust.renewed:
-                replica.identity.rename()  # the original may still use the old actors
-            replica.identity.disown()
+            if not self._trust.renewed:
+                self._replica.identity.rename()  # the original may still use the old actors
+            self._replica.identity.disown()
         if self._met and not self._held_back:
             self._begin_to_serve()
         else:
             self._trust.ask()
-            cluster.vouch(False)
+            self._cluster.vouch(False)
 
     def _begin(self, number: int) -> None:
         self.boot = number << LIFE_BITS | self._ident

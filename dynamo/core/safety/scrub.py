@@ -17,10 +17,9 @@ Sources: riak_kv's active anti-entropy and bitcask's CRCs.
 from __future__ import annotations
 
 from dynamo.core.base import reports
-from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import skey_prefix
-from dynamo.core.base.store import Store
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import intact
@@ -37,18 +36,16 @@ _SPACES = (OBJECTS, HINTS)
 class Scrub:
     """The position and schedule of the current scrub pass."""
 
-    def __init__(
-        self, config: Config, replica: Replica, hints: Hints, store: Store, now_ms: int
-    ) -> None:
-        self._config = config
-        self._replica = replica
-        self._hints = hints
-        self._store = store
-        self.stats = replica.stats
-        place = store.get(META, _PLACE) or b"\0"
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._store = context.store
+        self.stats = context.stats
+        self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
+        place = context.store.get(META, _PLACE) or b"\0"
         self._space, self._at = place[0], place[1:]
-        self._now_ms = now_ms
-        self._due_ms = now_ms + SLICE_MS
+        self._now_ms = context.started_ms
+        self._due_ms = context.started_ms + SLICE_MS
         self._passed_ms = -1  # when the last pass since startup ended, or -1
         self._hurried = 0  # passes still to finish at full speed
         self.rows = 0  # rows read in this pass since startup

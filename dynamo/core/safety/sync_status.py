@@ -23,8 +23,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
@@ -35,15 +35,13 @@ from dynamo.core.safety.paxos import Ballots, Held
 class SyncStatus:
     """Tracks the peers that each unsynced partition has synced with."""
 
-    def __init__(
-        self, config: Config, me: str, table: Table, replica: Replica, ballots: Ballots
-    ) -> None:
-        self._config = config
-        self._me = me
-        self._table = table
-        self._replica = replica
-        self._ballots = ballots
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self.stats = context.stats
+        self._table = context.component(Table)
+        self._replica = context.component(Replica)
+        self._ballots = context.component(Ballots)
         # Unsynced partition -> the replicas it has synced with so far -> whether each was synced.
         self.open: dict[int, dict[str, bool]] = {}
         # Unsynced partition -> the peers that have since sent their promises (V7).

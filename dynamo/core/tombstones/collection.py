@@ -56,8 +56,8 @@ import mmh3
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -152,34 +152,21 @@ class _Page:
 class TombstoneGC:
     """Leads garbage collection as a partition's first replica, and responds to other leaders."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        detector: FailureDetector,
-        operations: Operations,
-        visibility: Visibility,
-        outbox: list[tuple[Any, m.Message]],
-        hints: Hints,
-        marks: Marks,
-        deletions: Deletions,
-        life: int,
-    ) -> None:
-        self._operations = operations
-        self._visibility = visibility
-        self._turn = replica.turn
-        self._marks = marks
-        self._deletions = deletions
-        self._config = config
-        self._cluster = cluster
-        self._replica = replica
-        self._expiry_index = replica.expiry_index
-        self._detector = detector
-        self._hints = hints
-        self._outbox = outbox
-        self._seq = life | RequestIds.TOMBSTONE_GC
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._turn = context.turn
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._operations = context.component(Operations)
+        self._visibility = context.component(Visibility)
+        self._marks = context.component(Marks)
+        self._deletions = context.component(Deletions)
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._hints = context.component(Hints)
+        self._expiry_index = self._replica.expiry_index
+        self._seq = context.request_id_base | RequestIds.TOMBSTONE_GC
         self._due_ms = 0
         self._next_ms = 0  # when the next sweep may begin
         self._sweep: _Sweep | None = None

@@ -24,9 +24,9 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ERASED
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.rows.kept import superseded_part
@@ -71,20 +71,14 @@ class _Watch:
 class Deletions:
     """Records deleted keys for removed nodes and responds to their queries."""
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        replica: Replica,
-        outbox: list[tuple[Any, m.Message]],
-        store: Store,
-    ) -> None:
-        self._outbox = outbox
-        self._turn = replica.turn
-        self._cluster = cluster
-        self._replica = replica
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self._turn = context.turn
+        self._outbox = context.outbox
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
         self._watches: dict[str, _Watch] = {}
-        for key, mark in store.scan(ERASED, WATCH, WATCH_END):
+        for key, mark in context.store.scan(ERASED, WATCH, WATCH_END):
             name, _, partition = key[len(WATCH) :].partition(b"/")
             watch = self._watches.setdefault(name.decode(), _Watch())
             if partition:

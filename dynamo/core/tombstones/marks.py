@@ -33,8 +33,8 @@ from __future__ import annotations
 
 import msgspec
 
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -52,28 +52,21 @@ _decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 class Marks:
     """The latest sweep that this store took part in, per partition."""
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        replica: Replica,
-        hints: Hints,
-        deletions: Deletions,
-        store: Store,
-    ) -> None:
-        self._deletions = deletions
-        self._cluster = cluster
-        self._replica = replica
-        self._hints = hints
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self._deletions = context.component(Deletions)
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
         self._asked: dict[int, int] = {}
-        for key, mark in store.scan(META, KEY, KEY + b"\xff" * 3):
+        for key, mark in context.store.scan(META, KEY, KEY + b"\xff" * 3):
             self._asked[int.from_bytes(key[len(KEY) :], "big")] = int.from_bytes(mark, "big")
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
-        self._base = int.from_bytes(store.get(META, b"swept") or b"", "big")
-        before = store.get(META, BEFORE)
+        self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
+        before = context.store.get(META, BEFORE)
         self._before: dict[int, int] | None = None if before is None else dict(_decode(before))
         self._new = not self._base  # the disk was empty when this process started
-        if store.undeleted:
+        if context.store.undeleted:
             self._forget_all()
         self._settled = False  # collections from before this boot have been checked
         self._gone = False
@@ -83,7 +76,8 @@ class Marks:
         self.missed: dict[int, int] = {}
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
-        replica.trust.cautious = bool(self._asked or (self._base and replica.trust.renewed))
+        trust = self._replica.trust
+        trust.cautious = bool(self._asked or (self._base and trust.renewed))
 
     def asked(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""

@@ -20,9 +20,9 @@ from base64 import b64encode
 from typing import Any
 
 from dynamo.core.base import reports
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
-from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
@@ -46,21 +46,13 @@ Found = list[tuple[bytes, list[dvv.Value]]]
 class Aside:
     """Counts, lists, restores and purges the data kept for operator review."""
 
-    def __init__(
-        self,
-        duplicates: Duplicates,
-        replica: Replica,
-        hints: Hints,
-        marks: Marks,
-        cluster: ClusterState,
-        store: Store,
-    ) -> None:
-        self._duplicates = duplicates
-        self._replica = replica
-        self._hints = hints
-        self._marks = marks
-        self._cluster = cluster
-        self._store = store
+    def __init__(self, context: NodeContext) -> None:
+        self._store = context.store
+        self._duplicates = context.component(Duplicates)
+        self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
+        self._marks = context.component(Marks)
+        self._cluster = context.component(ClusterState)
         self.kept = 0  # quarantined keys, as of the last scan
         self._at = b""
         self._counted = 0  # quarantined keys found so far in the current scan

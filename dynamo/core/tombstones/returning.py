@@ -21,12 +21,12 @@ Invariant
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -92,28 +92,17 @@ class _Page:
 class Returning:
     """Checks the partitions in which a removed node missed a garbage collection."""
 
-    def __init__(
-        self,
-        config: Config,
-        cluster: ClusterState,
-        replica: Replica,
-        detector: FailureDetector,
-        outbox: list[tuple[Any, m.Message]],
-        hints: Hints,
-        marks: Marks,
-        aside: Aside,
-        life: int,
-    ) -> None:
-        self._aside = aside
-        self._marks = marks
-        self._config = config
-        self._hints = hints
-        self._detector = detector
-        self._outbox = outbox
-        self._replica = replica
-        self._cluster = cluster
-        self._seq = life | RequestIds.RETURNING
-        self.stats = replica.stats
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._outbox = context.outbox
+        self.stats = context.stats
+        self._aside = context.component(Aside)
+        self._marks = context.component(Marks)
+        self._hints = context.component(Hints)
+        self._detector = context.component(FailureDetector)
+        self._replica = context.component(Replica)
+        self._cluster = context.component(ClusterState)
+        self._seq = context.request_id_base | RequestIds.RETURNING
         self._due_ms = 0
         self._report_ms = 0
         self._reported = 0  # quarantined key count last reported to the members

@@ -11,7 +11,7 @@ from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.antientropy.merkle_diff import MerkleDiff
 from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
@@ -187,11 +187,11 @@ def old_tree_believed(patcher: Patcher) -> None:
     """Saved Merkle trees are reused at every later start, even after a crash."""
     real = Recount.__init__
 
-    def init(self: Recount, replica: Replica, store: Any, pace: Pace) -> None:
-        kept = list(store.scan(TREES))
-        real(self, replica, store, pace)
+    def init(self: Recount, context: NodeContext) -> None:
+        kept = list(context.store.scan(TREES))
+        real(self, context)
         for name, record in kept:
-            store.put(TREES, name, record)
+            context.store.put(TREES, name, record)
 
     def load(self: Recount) -> bool:
         rows = self._store.scan(TREES, b"", LIFE)

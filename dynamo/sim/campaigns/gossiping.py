@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, cast
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -101,10 +102,11 @@ class GossipNode:
 
     def __init__(self, config: Config, cluster: ClusterState, rng: random.Random, seeds: list[str]):
         self.cluster = cluster
-        self.outbox: list[tuple[Any, m.Message]] = []
-        self.gossip = Gossip(
-            config, cluster, cast(FailureDetector, _AllUp()), self.outbox, rng, seeds
-        )
+        context = NodeContext(config, cluster.name, cluster.store, rng)
+        context.add(cluster)
+        context.add(cast(FailureDetector, _AllUp()), FailureDetector)
+        self.outbox = context.outbox
+        self.gossip = Gossip(context, seeds)
         self.timer_ms = -1
 
     def hear(self, sender: str, message: m.Message, now_ms: int) -> None:
@@ -135,10 +137,12 @@ class GossipCluster:
             talker.gossip._due_ms = self._rng.randrange(self.config.gossip_ms)
             self._attend(talker)
 
+    def _new_state(self, me: Member, founders: list[Member]) -> ClusterState:
+        context = NodeContext(self.config, me.name, cast(Store, _Nowhere()), self._rng)
+        return ClusterState(context, me, founders)
+
     def _founded(self, founders: list[Member]) -> ClusterState:
-        cluster = ClusterState(
-            self.config, founders[0], founders, cast(Store, _Nowhere()), [], Counter()
-        )
+        cluster = self._new_state(founders[0], founders)
         for name, host, client_port, peer_port, zone, _ in founders[1:]:
             cluster.take("n/" + name, Record(1, host, client_port, peer_port, zone))
         cluster.confirm()
@@ -154,7 +158,7 @@ class GossipCluster:
 
     def join(self, me: Member, seed: Member) -> GossipNode:
         """Add a node that knows only the address of one seed."""
-        cluster = ClusterState(self.config, me, (), cast(Store, _Nowhere()), [], Counter())
+        cluster = self._new_state(me, [])
         talker = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
         self._attend(talker)
         return talker

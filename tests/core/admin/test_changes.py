@@ -18,9 +18,10 @@ from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, Changes
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.base.turn import Turn
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.items import (
     FORCED,
     IN,
@@ -34,6 +35,8 @@ from dynamo.core.cluster.items import (
 )
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
+from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import Trees
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
@@ -546,10 +549,14 @@ class Side:
     def __init__(self, name: str, founders: Sequence[ring.Member], config: Config) -> None:
         me = next(member for member in founders if member.name == name)
         self.hand_outbox: list[Any] = []
-        self.cluster = ClusterState(config, me, founders, MemoryStore(), [], Counter())
+        context = NodeContext(config, name, MemoryStore(), random.Random(1))
+        context.turn.wall_ms = 1
+        self.cluster = context.add(ClusterState(context, me, founders))
         self.cluster.confirm()
         alone = Alone()
-        self.changes = Changes(self.cluster, config, alone, alone, [], alone, MemoryStore(), {})
+        for kind in (Replica, FailureDetector, Hints):
+            context.add(alone, kind)
+        self.changes = Changes(context, {})
 
     def commit(self, verbs: Sequence[tuple[str, dict[str, Any]]]) -> str:
         """Stage the valid changes and commit. Return the task id, or "" if refused."""
@@ -574,9 +581,6 @@ class Alone:
     """Stub for the dependencies of `Changes`. Every peer is up unless listed in `dead`."""
 
     def __init__(self) -> None:
-        self.stats: Counter[str] = Counter()
-        self.turn = Turn()
-        self.turn.wall_ms = 1
         self.dead: list[str] = []
         self.keys = 0
         self.empty = True

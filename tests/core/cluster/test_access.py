@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -17,6 +16,7 @@ from dynamo.core.cluster.items import NODE, REMOVED, DesiredStatus, Key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member, full_key
 from dynamo.storage.memory import MemoryStore
+from tests.support.cluster_state import cluster_state
 
 FOUNDERS = [Member("n1", "10.0.0.1", 7001, 7101), Member("n2", "10.0.0.2", 7001, 7101)]
 A_NODE = ((NODE, "", ""),)
@@ -28,9 +28,7 @@ FIRST = {
 
 
 def cluster(store: Any = None) -> ClusterState:
-    found = ClusterState(
-        Config(partitions=8), FOUNDERS[0], FOUNDERS, store or MemoryStore(), [], Counter(), FIRST
-    )
+    found = cluster_state(Config(partitions=8), FOUNDERS[0], FOUNDERS, store, FIRST)
     found.confirm()
     return found
 
@@ -159,9 +157,7 @@ def test_node_key_authenticates_only_its_own_name() -> None:
 
 
 def test_unconfirmed_joiner_trusts_unknown_keys_until_it_learns_the_ring() -> None:
-    joiner = ClusterState(
-        Config(partitions=8), Member("n3", "10.0.0.3", 1, 2), [], MemoryStore(), [], Counter()
-    )
+    joiner = cluster_state(Config(partitions=8), Member("n3", "10.0.0.3", 1, 2), [])
     access = Access(joiner)
     assert access.is_node("?" * 40)
     assert access.speaks_for("?" * 40, "n1")
@@ -254,6 +250,6 @@ def test_stored_keys_take_precedence_over_configured_keys() -> None:
 
 def test_ring_without_authentication_refuses_to_create_keys() -> None:
     """Otherwise one key would be known, and the keys in the configuration files rejected."""
-    ring = ClusterState(Config(partitions=8), FOUNDERS[0], FOUNDERS, MemoryStore(), [], Counter())
+    ring = cluster_state(Config(partitions=8), FOUNDERS[0], FOUNDERS)
     with pytest.raises(Refusal, match="does not use authentication"):
         change_key(ring, new("shop", "s", ("read", "", "")))

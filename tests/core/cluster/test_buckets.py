@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -18,8 +17,8 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, State, encode
-from dynamo.storage.memory import MemoryStore
 from dynamo.testing import FakeClient
+from tests.support.cluster_state import cluster_state
 from tests.support.hand import Hand
 
 DEFAULT = b"default".hex()
@@ -27,7 +26,7 @@ ME = Member("n1", "10.0.0.1", 7001, 7101)
 
 
 def cluster() -> ClusterState:
-    return ClusterState(Config(partitions=8), ME, [ME], MemoryStore(), [], Counter())
+    return cluster_state(Config(partitions=8), ME, [ME])
 
 
 def change(ring: Any, bucket: str = "61", **wanted: Any) -> dict[str, Any]:

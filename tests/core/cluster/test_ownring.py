@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -29,6 +28,7 @@ from dynamo.core.cluster.items import (
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
+from tests.support.cluster_state import cluster_state
 
 PARTITIONS = 8
 OLD = [Member(f"n{at}", "10.0.0.1", 7000 + at, 7100 + at) for at in range(1, 4)]
@@ -39,7 +39,7 @@ def cluster(store: Any, members: list[Member], names: str) -> ClusterState:
     """Return n1's cluster state, with an initial public key made from `names`."""
     keys = {"n1": Key(1, (names * 40,), ((NODE, "", ""),))}
     config = Config(partitions=PARTITIONS)
-    return ClusterState(config, members[0], members, store, [], Counter(), keys)
+    return cluster_state(config, members[0], members, store, keys)
 
 
 @pytest.fixture

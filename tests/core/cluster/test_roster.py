@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import msgspec
 import pytest
 from hypothesis import given
@@ -18,6 +16,7 @@ from dynamo.core.cluster.items import DesiredStatus, Goal, Record, Staged, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
+from tests.support.cluster_state import cluster_state
 
 CONFIG = Config(partitions=8)
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
@@ -26,7 +25,7 @@ ME = FOUNDERS[0]
 
 
 def cluster(founders=FOUNDERS, me=ME, store=None, config=CONFIG) -> ClusterState:
-    return ClusterState(config, me, founders, store or MemoryStore(), [], Counter())
+    return cluster_state(config, me, founders, store)
 
 
 def everything(some: ClusterState) -> dict:
