@@ -103,7 +103,7 @@ def test_a_fallback_node_replaces_a_silent_distant_replica_within_the_deadline(r
         replicas = {key: kv.put(key, 1, w="all").acked_by for key in KEYS}
         key = next(key for key in KEYS if "n1" in replicas[key])
         ring.pause(replicas[key][-1])
-        assert list(kv.put(key, 2, w="all").fallbacks.values()) == replicas[key][-1:]
+        assert list(kv.put(key, 2, w="all").stand_ins.values()) == replicas[key][-1:]
 
 
 def test_only_the_lowest_recent_round_trip_extends_timeouts():
