@@ -61,7 +61,7 @@ ENTRIES: dict[str, Entry] = {
         expiry,
         slow_links,
     )
-    for entry in module.mistake.entries
+    for entry in module.bug.entries
 }
 
 
