@@ -18,12 +18,14 @@ from dynamo.integrations.sessions import BUCKET, log
 APP = "dynamo.integrations.django"
 
 
+class CheckedStore:
+    """The base class of the session stores to which these checks apply."""
+
+
 def check_session_bucket(**options: Any) -> list[checks.CheckMessage]:
     """Warn if DYNAMO_URL names a bucket that sessions do not use."""
-    from dynamo.integrations.django.sessions import SessionStore  # it imports this module
-
     with suppress(ImportError, AttributeError):  # Django reports a wrong SESSION_ENGINE itself
-        if issubclass(import_module(settings.SESSION_ENGINE).SessionStore, SessionStore):
+        if issubclass(import_module(settings.SESSION_ENGINE).SessionStore, CheckedStore):
             return _ignored_bucket()
     return []
 

@@ -13,7 +13,7 @@ from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession,
 checks.log_unless_installed()
 
 
-class SessionStore(SessionBase):
+class SessionStore(checks.CheckedStore, SessionBase):
     """Stores sessions at DYNAMO_URL, in the bucket DYNAMO_SESSION_BUCKET."""
 
     _session_key: str | None

@@ -6,15 +6,16 @@ Only `select` is replaced: it advances the simulation until a callback is ready 
 from __future__ import annotations
 
 import asyncio
+import random
 import selectors
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from dynamo.sim.harness.ring import Ring
+from dynamo.client.api.aio import AsyncClient
+from dynamo.sim.ring import Stage
 
-NEVER_MS = 1 << 60
+Connect = Callable[[str], AsyncClient]  # creates the client of the function with this name
 
 
 class _Selector(selectors.SelectSelector):
@@ -33,7 +34,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     _ready: Sequence[Any]
 
-    def __init__(self, ring: Ring) -> None:
+    def __init__(self, ring: Stage) -> None:
         selector = _Selector()
         selector.loop = self
         self.ring = ring
@@ -61,28 +62,24 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             pass
 
 
-def run_all(ring: Ring, functions: list[tuple[str, Any]], options: dict[str, Any]) -> list[Any]:
+def run_all(
+    loop: VirtualLoop, functions: list[tuple[str, Any]], connect: Connect, rng: random.Random
+) -> list[Any]:
     """Run coroutine functions of a client as tasks; the first failure cancels the others."""
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(ring)) as runner:
-        loop = runner.get_loop()
-        assert isinstance(loop, VirtualLoop)
-        ring.loop = loop
-        try:
-            return runner.run(_together(ring, functions, options))
-        finally:
-            ring.loop = None
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(_gather(functions, connect, rng))
 
 
-async def _together(
-    ring: Ring, functions: list[tuple[str, Any]], options: dict[str, Any]
+async def _gather(
+    functions: list[tuple[str, Any]], connect: Connect, rng: random.Random
 ) -> list[Any]:
     async def act(name: str, function: Any, pause: float) -> Any:
         await asyncio.sleep(pause)
-        async with ring._async_client(name, None, options) as kv:
+        async with connect(name) as kv:
             return await function(kv)
 
     tasks = [
-        asyncio.create_task(act(name, function, ring._rng.randrange(20) / 1000), name=name)
+        asyncio.create_task(act(name, function, rng.randrange(20) / 1000), name=name)
         for name, function in functions
     ]
     try:

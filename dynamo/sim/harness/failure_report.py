@@ -6,7 +6,7 @@ messages between nodes and each replica's final state, from `dynamo.sim.tell`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo.client.calls.answers import joined
 from dynamo.client.calls.changes import said
@@ -17,11 +17,9 @@ from dynamo.client.protocol.op import TAIL_PAYLOAD, Op
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
+from dynamo.sim.ring import Stage
 from dynamo.sim.runs.story import tell
 from dynamo.sim.runs.wording import KNOWN, NAMES
-
-if TYPE_CHECKING:
-    from dynamo.sim.harness.ring import Ring
 
 HEAD = "dynamo: "
 TOLD = ("fault", "killed", "start", "wiped", "taken back")
@@ -36,7 +34,7 @@ def full(bucket: str, key: str | bytes) -> bytes:
     return full_key(bucket.encode(), key.encode() if isinstance(key, str) else key)
 
 
-def subject(ring: Ring, error: BaseException) -> bytes:
+def subject(ring: Stage, error: BaseException) -> bytes:
     """Return the exception's key, or else the most recently requested key."""
     named = getattr(error, "key", None)
     keys = [op.key for _, _, op, _ in reversed(ring.calls) if op.kind in (m.Get, m.Put)]
@@ -46,7 +44,7 @@ def subject(ring: Ring, error: BaseException) -> bytes:
     return keys[0] if keys else b""
 
 
-def of_key(ring: Ring, key: bytes, last: int) -> str:
+def of_key(ring: Stage, key: bytes, last: int) -> str:
     """Return the history of a full key, oldest event first."""
     bucket = groups.split(key).bucket
     lines = [
@@ -67,7 +65,7 @@ def of_key(ring: Ring, key: bytes, last: int) -> str:
     )
 
 
-def _behind(ring: Ring, key: bytes) -> list[str]:
+def _behind(ring: Stage, key: bytes) -> list[str]:
     """Return the latest messages about a key, and the state of its replicas."""
     _, *told = tell(ring.world, key, MESSAGE_LINES).splitlines()
     known = told.index(KNOWN) if KNOWN in told else len(told)  # the calls above already show this

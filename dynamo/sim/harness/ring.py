@@ -18,6 +18,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from statistics import median_low
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -258,12 +259,17 @@ class Ring(Stage, Clock):
         Asyncio's gather, TaskGroup, timeout, sleep and queues all work. Threads and sockets do not,
         because nothing outside the ring can wake the loop.
         """
-        from dynamo.sim.harness.event_loop import run_all
+        from dynamo.sim.harness.event_loop import VirtualLoop, run_all
 
         self._check_open()
         if self._cast is not None or self.loop is not None:
             raise RuntimeError("run_async() cannot be used inside a function that runs in the ring")
-        return run_all(self, _named(functions), options)
+        connect = partial(self._async_client, via=None, options=options)
+        self.loop = VirtualLoop(self)
+        try:
+            return run_all(self.loop, _named(functions), connect, self._rng)
+        finally:
+            self.loop = None
 
     # --- failures ---------------------------------------------------------------------------------
 
