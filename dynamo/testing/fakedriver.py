@@ -17,8 +17,8 @@ from dynamo.client.calls.changes import said
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.metrics import ClientMetrics
-from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Op
-from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Node, Op
+from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey

@@ -19,11 +19,12 @@ from dynamo.client import errors
 from dynamo.client.calls.batch import BATCH_OPS, BATCH_OPS_MIN, GROWS_EVERY, stream
 from dynamo.client.options import Options
 from dynamo.client.protocol.budget import RETRIES
-from dynamo.client.protocol.engine import NO_TAG, Engine
-from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.sim.checkers.merging import doubled

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 import dynamo
 from dynamo.client.causality.context import from_text
 from dynamo.client.protocol.binding import Binding
-from dynamo.client.protocol.engine import NO_TAG, Engine
+from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.other_rings import QUIET_MS, RingId
+from dynamo.client.protocol.other_rings import QUIET_MS
+from dynamo.client.protocol.ring_identity import RingId
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_TAG
 from dynamo.core.cluster.ring import full_key
 from tests.support.client_fakes import ring_is
 

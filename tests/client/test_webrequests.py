@@ -16,7 +16,7 @@ from flask.sessions import SecureCookieSessionInterface
 from werkzeug.routing import BaseConverter
 
 import dynamo
-from dynamo.client.causality import callers, webrequests
+from dynamo.client.causality import callers
 from dynamo.testing import FakeClient
 
 
@@ -173,7 +173,7 @@ def test_framework_detection_does_not_change_the_current_request() -> None:
     @app.get("/")
     def same() -> str:
         before = callers.entered()
-        webrequests.join()
+        callers.join_request()
         return str(before is not None and callers.entered() is before)
 
     assert app.test_client().get("/").text == "True"
@@ -181,7 +181,7 @@ def test_framework_detection_does_not_change_the_current_request() -> None:
 
 def test_a_flask_that_is_still_being_imported_does_no_harm(monkeypatch: Any) -> None:
     monkeypatch.setitem(sys.modules, "flask", ModuleType("flask"))
-    webrequests.join()
+    callers.join_request()
     assert callers.entered() is None
 
 

@@ -32,9 +32,8 @@ from dynamo.client.errors import (
     WrongType,
 )
 from dynamo.client.options import Level, Seconds
-from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
 from dynamo.client.protocol.outcomes import shown_key
-from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 
 Match = Entry[Any] | str  # an entry, or its `etag`

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, Here, portable
-
-if TYPE_CHECKING:
-    from dynamo.client.calls.trace import Trace
+from dynamo.client.traces import Trace
 
 T = TypeVar("T")
 Tell = Callable[[], None]

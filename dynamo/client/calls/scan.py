@@ -61,6 +61,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key, skey_leaf
 from dynamo.core.cluster import ring as rings
+from dynamo.core.quorum.levels import quorum
 
 PAGE_ROWS = 256  # per request, which a node handles in one step
 PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys read, and rows listed, per fetch
@@ -238,7 +239,7 @@ class Walk:
         """
         assert self._ring is not None, "the ring is fetched first"
         n = owners or len(self._ring.owners[partition])
-        named = {m.DEFAULT: self._ring.r, m.QUORUM: n // 2 + 1, m.ALL: n}
+        named = {m.DEFAULT: self._ring.r, m.QUORUM: quorum(n), m.ALL: n}
         r = named.get(self._level, self._level)
         return min(max(r, n - self._ring.w + 1), n)
 

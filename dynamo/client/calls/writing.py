@@ -26,9 +26,8 @@ from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds
-from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, Op
+from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, Op, QueueTicket
 from dynamo.client.protocol.outcomes import shown_key
-from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
 from types import TracebackType
@@ -179,6 +180,7 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 
 UNHOOKED = ["flask", "django.core.signals"]  # modules not imported yet
 FINDERS: list[Callable[[], request | None]] = []  # each returns a framework's current request
+_SCOPE = "_dynamo_request"
 _hooking = freed_in_children(threading.RLock())
 
 
@@ -189,8 +191,64 @@ def _hook() -> None:
             break
     else:
         return
-    from dynamo.client.causality import webrequests
-
     with _hooking:
-        UNHOOKED[:] = [name for name in UNHOOKED if not webrequests.hook(name)]
-    webrequests.join()
+        UNHOOKED[:] = [name for name in UNHOOKED if not subscribe(name)]
+    join_request()
+
+
+class _Signalled(request):
+    """A scope created for a framework. If it is never ended, the next request replaces it."""
+
+    __slots__ = ()
+
+    _is_implicit = True
+
+
+def _flask_request() -> request | None:
+    """The scope of the current Flask request, created on first use.
+
+    It is stored on Flask's request object because the signals do not span the whole request:
+    `open_session` and URL converters run before them, and a streamed body runs after them.
+    """
+    flask: Any = sys.modules.get("flask")
+    is_inside = getattr(flask, "has_request_context", None)
+    if is_inside is None or not is_inside():
+        return None
+    attributes = vars(flask.request._get_current_object())
+    scope: request = attributes.get(_SCOPE) or attributes.setdefault(_SCOPE, _Signalled())
+    return scope
+
+
+def _begin(*_: Any, **__: Any) -> None:
+    here = entered()
+    if here is not None:
+        if type(here.request) is not _Signalled:
+            return  # already inside `per_request` or an explicit scope
+        leave()
+    (_flask_request() or _Signalled()).__enter__()
+
+
+def _end(*_: Any, **__: Any) -> None:
+    here = entered()
+    if here is not None and type(here.request) is _Signalled:
+        leave()
+
+
+def subscribe(name: str) -> bool:
+    """Subscribe to a framework's request signals. Returns False until it is fully imported."""
+    module: Any = sys.modules.get(name)
+    ends = "request_tearing_down" if name == "flask" else "request_finished"
+    if not hasattr(module, "request_started") or not hasattr(module, ends):
+        return False
+    if name == "flask":
+        FINDERS.append(_flask_request)
+    with suppress(RuntimeError):  # an old Flask without signals
+        module.request_started.connect(_begin, weak=False)
+        getattr(module, ends).connect(_end, weak=False)
+    return True
+
+
+def join_request() -> None:
+    """Enter the current request if it started before the signals were connected."""
+    if entered() is None and _flask_request() is not None:
+        _begin()

@@ -10,14 +10,10 @@ Flask and Django (under WSGI) are detected automatically. Wrap any other applica
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any
 
 from dynamo.client.causality import callers
-
-_SCOPE = "_dynamo_request"
 
 
 def per_request(app: Callable[..., Any]) -> Callable[..., Any]:
@@ -90,64 +86,3 @@ class _Body:
         if close is not None:
             with self._request:
                 close()
-
-
-# --- signals --------------------------------------------------------------------------------------
-
-
-class _Signalled(callers.request):
-    """A scope created for a framework. If it is never ended, the next request replaces it."""
-
-    __slots__ = ()
-
-    _is_implicit = True
-
-
-def _flask_request() -> callers.request | None:
-    """The scope of the current Flask request, created on first use.
-
-    It is stored on Flask's request object because the signals do not span the whole request:
-    `open_session` and URL converters run before them, and a streamed body runs after them.
-    """
-    flask: Any = sys.modules.get("flask")
-    is_inside = getattr(flask, "has_request_context", None)
-    if is_inside is None or not is_inside():
-        return None
-    attributes = vars(flask.request._get_current_object())
-    scope: callers.request = attributes.get(_SCOPE) or attributes.setdefault(_SCOPE, _Signalled())
-    return scope
-
-
-def _begin(*_: Any, **__: Any) -> None:
-    here = callers.entered()
-    if here is not None:
-        if type(here.request) is not _Signalled:
-            return  # already inside `per_request` or an explicit scope
-        callers.leave()
-    (_flask_request() or _Signalled()).__enter__()
-
-
-def _end(*_: Any, **__: Any) -> None:
-    here = callers.entered()
-    if here is not None and type(here.request) is _Signalled:
-        callers.leave()
-
-
-def hook(name: str) -> bool:
-    """Subscribe to a framework's request signals. Returns False until it is fully imported."""
-    module: Any = sys.modules.get(name)
-    ends = "request_tearing_down" if name == "flask" else "request_finished"
-    if not hasattr(module, "request_started") or not hasattr(module, ends):
-        return False
-    if name == "flask":
-        callers.FINDERS.append(_flask_request)
-    with suppress(RuntimeError):  # an old Flask without signals
-        module.request_started.connect(_begin, weak=False)
-        getattr(module, ends).connect(_end, weak=False)
-    return True
-
-
-def join() -> None:
-    """Enter the current request if it started before the signals were connected."""
-    if callers.entered() is None and _flask_request() is not None:
-        _begin()

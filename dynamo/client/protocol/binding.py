@@ -11,34 +11,16 @@ from typing import Any, TypeVar
 
 from dynamo.client.errors import WrongRing
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.other_rings import RingId
+from dynamo.client.protocol.ring_identity import RingConstraint
 
 R = TypeVar("R")
 Step = TypeVar("Step", Op, list[Op])
 
 
-class Binding:
-    """The ring that `subject`, such as "scan", has used."""
+class Binding(RingConstraint):
+    """A ring constraint that can be applied to a client and to its flows."""
 
-    __slots__ = ("_subject", "tags")
-
-    def __init__(self, subject: str) -> None:
-        self._subject = subject
-        self.tags: dict[str, bytes] = {}  # by ring name, since a session may use several clients
-
-    def bind(self, ring: RingId) -> None:
-        """Record that `ring` has responded."""
-        self.tags.setdefault(ring.name, ring.tag)
-
-    def error(self, ring: RingId, **facts: Any) -> WrongRing | None:
-        """The error for using `ring`, or None if that is allowed."""
-        if self.tags.get(ring.name, ring.tag) == ring.tag:
-            return None
-        return WrongRing(
-            f"this {self._subject} began on another ring: {ring.name!r} has been recreated since",
-            hint=f"Start a new {self._subject}",
-            **facts,
-        )
+    __slots__ = ()
 
     def check(self, core: Any) -> None:
         """Raise WrongRing if the client with this core has switched rings."""

@@ -11,15 +11,11 @@ a direct read needs all R replicas to admit it, and one rejection wastes the wor
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo.client.protocol.budget import UNEQUAL, Budget
 from dynamo.client.protocol.op import Attempt, Op
+from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import level
-
-if TYPE_CHECKING:
-    from dynamo.client.protocol.engine import Engine
 
 
 class DirectReads:
@@ -27,7 +23,7 @@ class DirectReads:
 
     __slots__ = ("_engine", "_fallbacks")
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: RequestRouter) -> None:
         self._engine = engine
         self._fallbacks = Budget(*UNEQUAL)
 

@@ -23,9 +23,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.op import RING_TIMEOUT_MS
+from dynamo.client.protocol.op import RING_TIMEOUT_MS, Node
 from dynamo.client.protocol.outbox import Outbox
-from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.routing import Ring
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message

@@ -4,7 +4,7 @@
                      ▲      │ no response, rejected, connection lost
                      └──────┘ another replica, same put id, attempt + 1
 
-An operation (`Op`) finishes with an `answer` or an `error`. Each attempt (`Try`) has its own
+An operation (`Op`) finishes with an `answer` or an `error`. Each attempt (`Attempt`) has its own
 request number. An unanswered attempt stays open: the first successful response wins, and later ones
 are dropped. A broken connection ends its attempts immediately. Unsent attempts do not count.
 
@@ -42,25 +42,26 @@ from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES,
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
 from dynamo.client.protocol.metrics import ANSWER_BITS, ClientMetrics
-from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Op
-from dynamo.client.protocol.other_rings import OtherRings, RingId
+from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Node, Op
+from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
-from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.ring_identity import RingId
+from dynamo.client.protocol.routing import RequestRouter
 from dynamo.client.protocol.waits import Waits
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import NUMBERS, Malformed, Message
 from dynamo.core.cluster.ring import partition_of
 
-NO_TAG = bytes(8)
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 10, 200
 STALL_MS = 50  # a driver that runs this late was blocked
 
 
-class Engine:
+class Engine(RequestRouter):
     """All requests of one client. Methods are given the current time and never block."""
 
     def __init__(
@@ -74,13 +75,11 @@ class Engine:
         figures: ClientMetrics | None = None,
         switch_ring: bool = True,
     ) -> None:
+        super().__init__()
         self.id = f"c{rng.getrandbits(64):016x}"
-        self.ring: Ring | None = None
         self.ring_id = RingId("", NO_TAG)
         self.switches = 0  # how often it has switched to a recreated ring
         self.completed: list[Op] = []
-        self.in_flight = 0
-        self.queued_bytes = 0
         self.figures = figures or ClientMetrics()
         self.stats = self.figures.events
         self._took = self.figures.took
@@ -416,22 +415,6 @@ class Engine:
         self.end(now_ms, op, error=error)
         return True
 
-    def _with_other_rings(self, now_ms: int, op: Op, error: DynamoError) -> DynamoError:
-        """Adapt the error of an expired operation if nodes of another ring may have caused it."""
-        others, rings = self._others, self._others.rings(now_ms)
-        if not rings:
-            return error
-        if not others.own_ring_responds(op.started_ms):
-            obstacle = others.obstacle(now_ms, self.ring_id.name)
-            waiting = "it is still checking whether a node of its ring responds"
-            error = outcomes.wrong_ring(op, now_ms, rings, obstacle or waiting)
-            error.retryable = not obstacle
-            return error
-        if self._via and op.pinned_address in rings:
-            return outcomes.wrong_ring(op, now_ms, rings, "a node of its ring still responds")
-        error.hint = ". ".join(filter(None, (outcomes.in_other_rings(rings), error.hint)))
-        return error
-
     # --- connections --------------------------------------------------------------------------
 
     def lost(self, now_ms: int, address: str) -> None:
@@ -575,7 +558,8 @@ class Engine:
         if op.pin or self._via:
             nodes = [node for node in self._nodes.values() if node.note != "not tried"]
         why = outcomes.expired(op, now_ms, self.ring, nodes, self._finder.guide(op.started_ms))
-        self.end(now_ms, op, error=self._with_other_rings(now_ms, op, why))
+        error = self._others.adapt_error(now_ms, op, why, self.ring_id.name, self._via)
+        self.end(now_ms, op, error=error)
 
     def end(
         self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
@@ -621,7 +605,6 @@ class Engine:
     # --- routing ------------------------------------------------------------------------------
 
     def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
-        """Send the operation to the best node, or hold it until that node is reachable."""
         if op.resting_at is not None:
             op.stop_waiting()
         if op.kind is m.Wait:
@@ -661,7 +644,6 @@ class Engine:
         self._wheel.add(op, due_ms)
 
     def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
-        """Queue an attempt for a node, adding `flags` to the operation's own."""
         op.pinned_address = node.address
         op.asked_ms = now_ms
         op.open.append(self._outbox.add(op, node, flags))

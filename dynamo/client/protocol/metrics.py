@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS
-
-if TYPE_CHECKING:
-    from dynamo.client.errors import DynamoError
-    from dynamo.client.protocol.engine import Engine
-    from dynamo.client.protocol.op import Op
-    from dynamo.client.protocol.routing import Node
 
 # The request kind and outcome for each response type.
 ANSWERS = {
@@ -87,7 +84,7 @@ class ClientMetrics:
             self.took = thinned
         return self.took
 
-    def metrics(self, session: Engine | None) -> dict[str, Any]:
+    def metrics(self, engine: RequestRouter | None) -> dict[str, Any]:
         """Return all metrics as plain data; see `View.metrics`."""
         kinds = KINDS.values()
         requests: dict[str, dict[str, int]] = {kind: {"ok": 0} for kind in kinds}
@@ -102,7 +99,7 @@ class ClientMetrics:
                 took[kind][key >> ANSWER_BITS] += count
         for (kind, outcome), count in self.failures.copy().items():
             requests[kind][outcome] = count
-        nodes = session.ring.nodes if session is not None and session.ring is not None else ()
+        nodes = engine.ring.nodes if engine is not None and engine.ring is not None else ()
         return {
             "requests": requests,
             "latency": {kind: _latency(found, cut_ms[kind]) for kind, found in took.items()},
@@ -110,8 +107,8 @@ class ClientMetrics:
             "conflicts": self.conflicts,
             "merges": self.merges,
             **self.events,
-            "in_flight": session.in_flight if session is not None else 0,
-            "queued_bytes": session.queued_bytes if session is not None else 0,
+            "in_flight": engine.in_flight if engine is not None else 0,
+            "queued_bytes": engine.queued_bytes if engine is not None else 0,
             "nodes": {node.shown: _health(node) for node in nodes},
         }
 

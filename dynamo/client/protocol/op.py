@@ -1,4 +1,4 @@
-"""The records of one logical request (`Op`) and its attempts (`Attempt`).
+"""The records of one logical request (`Op`), its attempts (`Attempt`) and their nodes (`Node`).
 
 A put may have been applied once an attempt has been sent, unless a response rules that out:
 
@@ -14,17 +14,12 @@ Once it may have been applied, all retries therefore go to that node. So do regi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from dynamo.client.protocol import outcomes
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
-
-if TYPE_CHECKING:
-    from dynamo.client.errors import DynamoError
-    from dynamo.client.protocol.binding import Binding
-    from dynamo.client.protocol.queues import QueueTicket
-    from dynamo.client.protocol.routing import Node, Ring
 
 CLIENT = "client"  # what this client is called in traces
 PAUSE = Message  # a kind that is never sent: it ends at its deadline, and a flow has waited
@@ -32,6 +27,13 @@ RING_TIMEOUT_MS = 1_000
 # Subtracted from a request's timeout, so that the coordinator's timeout report arrives before the
 # client gives up. It is at most a tenth of the timeout.
 ACCOUNT_MS = 50
+PROBE_MS_MIN = 100
+PROBE_MS_MAX = 4_000
+BLOCK_MS_MAX = 64
+# The first connection to a node may take this long, so earlier send failures are ignored.
+GRACE_MS = 150
+# How long to avoid a node that reported that it is not a member, even if it responds.
+OUTSIDE_MS = 1_000
 # Positions in `Op.tail`, which is a plain tuple because one is built for every request.
 _FLAGS: Final = 2
 _VALUE: Final = 4
@@ -52,6 +54,15 @@ ANSWERS = {
 TAIL_FLAGS: Final = 2
 TAIL_TTL_MS: Final = 3
 TAIL_PAYLOAD: Final = 4
+
+
+class QueueTicket:
+    """One call in the queue of its key."""
+
+    __slots__ = ("begun",)
+
+    def __init__(self) -> None:
+        self.begun = False
 
 
 class Op:
@@ -154,13 +165,13 @@ class Op:
         self.whole: m.GetOk | None = None
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
         self.place: QueueTicket | None = None  # its call's place in the key's queue
-        self.binding: Binding | None = None  # restricts it to one ring
+        self.binding: RingConstraint | None = None  # restricts it to one ring
         self.waiter: Any = None  # the driver's
         self.slot: Any = None  # the flow's
 
     def __repr__(self) -> str:
         state = "done" if self.done else f"{len(self.open)} open"
-        return f"<{self.kind.__name__} {outcomes.shown_key(self.key)!r} {state}>"
+        return f"<{self.kind.__name__} {self.key!r} {state}>"
 
     def begin_again(self) -> None:
         """Reset the routing state for a new engine, keeping the put id and attempt count."""
@@ -238,22 +249,21 @@ class Attempt:
         self.sent = False
         self.sent_ms = 0
 
-    def message(self, now_ms: int, ring: Ring | None) -> Message:
-        """Build the request message and mark the attempt as sent."""
+    def message(self, now_ms: int, version: int, timeout_ms_max: int) -> Message:
+        """Build the request for the ring at `version`, and mark the attempt as sent."""
         op = self.op
         # An update that cannot have been applied is sent as a first attempt.
         first = op is not None and op.once and not op.maybe_applied
         self.sent = True
         self.sent_ms = now_ms
-        version = ring.version if ring is not None else 0
         if op is None:
             return m.Ring(self.req, RING_TIMEOUT_MS, version)
         attempt = 0 if first else op.sent
         op.sent += 1
         left_ms = op.deadline_ms - now_ms
         left_ms -= ACCOUNT_MS if left_ms >= 10 * ACCOUNT_MS else left_ms // 10
-        if ring is not None and left_ms > ring.timeout_ms_max:
-            left_ms = ring.timeout_ms_max
+        if left_ms > timeout_ms_max:
+            left_ms = timeout_ms_max
         if left_ms < 1:
             left_ms = 1
         if op.kind is m.Put:
@@ -275,3 +285,136 @@ class Attempt:
         if op.kind is m.Range:
             return m.Range(self.req, left_ms, op.key, *op.tail)
         return op.kind(self.req, left_ms, *op.tail)
+
+
+class Node:
+    """One node address, with its pending requests and its health."""
+
+    __slots__ = (
+        "address",
+        "answered_ms",
+        "avoided",
+        "blocked_ms",
+        "cause",
+        "denied",
+        "failures",
+        "first_probe_req",
+        "latency_ms",
+        "name",
+        "note",
+        "outbox",
+        "outside_ms",
+        "probe_ms",
+        "probe_req",
+        "reached",
+        "refused_ms",
+        "resting",
+        "round_trip_ms",
+        "silent_ms",
+        "unknown",
+        "waiting",
+    )
+
+    def __init__(self, address: str, name: str = "") -> None:
+        self.address = address
+        self.name = name
+        self.outbox: list[Attempt] = []
+        self.waiting: dict[int, Attempt] = {}  # by request number
+        self.resting: dict[Op, None] = {}  # operations that wait for this node to be reachable
+        self.latency_ms = 1.0  # moving average
+        self.round_trip_ms = 0  # the shortest response time so far, or 0
+        self.failures = 0  # in a row
+        self.avoided = False
+        self.probe_ms = 0  # the earliest time of the next probe
+        self.probe_req = 0
+        self.first_probe_req = 0  # of the oldest probe whose response is still awaited
+        self.reached = False  # it has been connected at least once
+        self.blocked_ms = 0  # no send is attempted before this time
+        self.refused_ms = -1  # the first failed send since it was last reachable
+        self.answered_ms = -1
+        self.silent_ms = -1  # since when it has accepted requests without responding
+        self.outside_ms = 0  # treated as a non-member until this time
+        self.denied = False  # it rejected this client's access key
+        self.note = "not tried"  # reported if no node can be reached
+        self.cause = ""  # why there is no connection, if the driver knows
+        self.unknown = False  # its host name does not resolve
+
+    def __repr__(self) -> str:
+        state = "avoided" if self.avoided else "ok"
+        return f"<{self.shown} {state}, {len(self.waiting)} waiting>"
+
+    @property
+    def shown(self) -> str:
+        """The node's name, or its address if the name is not known yet."""
+        return self.name or self.address
+
+    def patience_ms(self, left_ms: int, tries: int, is_pinned: bool) -> int:
+        """How long to wait for a response when this much time and these attempts are left.
+
+        A distant coordinator gets time for its own round trip to a replica, but no more than two
+        thirds of the time. A pinned node may be close and still forward to distant replicas.
+        """
+        usual_ms = int(self.latency_ms) if is_pinned else self.round_trip_ms
+        return max(1, left_ms // tries, min(usual_ms * 5 // 2, left_ms * 2 // 3))
+
+    def failed(self, now_ms: int) -> None:
+        """Avoid the node until it recovers, and schedule a probe."""
+        self.failures += 1
+        self.avoided = True
+        self.probe_ms = now_ms + min(PROBE_MS_MIN << min(self.failures - 1, 10), PROBE_MS_MAX)
+
+    def outside(self, now_ms: int) -> None:
+        """Avoid a node that reports that it is not a member."""
+        self.failed(now_ms)
+        self.outside_ms = now_ms + OUTSIDE_MS
+        self.note = "does not belong to the ring"
+
+    def silent(self, now_ms: int) -> None:
+        """Record that an attempt timed out without a response."""
+        self.failed(now_ms)
+        self.note = "silent"
+        if self.silent_ms < 0:
+            self.silent_ms = now_ms
+
+    def answered(self, now_ms: int) -> None:
+        """Record a response."""
+        self.answered_ms = now_ms
+        self.silent_ms = -1
+        if self.failures and now_ms >= self.outside_ms:
+            self.alive()
+
+    def connected(self) -> bool:
+        """Record a connection and return whether the node is healthy. A silent one must respond."""
+        self.reached = True
+        self.unknown = False
+        self.cause = ""
+        self.refused_ms = -1
+        self.blocked_ms = 0
+        if self.silent_ms < 0:
+            self.alive()
+        return not self.avoided
+
+    def alive(self) -> None:
+        """Mark the node as healthy."""
+        self.failures = 0
+        self.avoided = False
+        self.denied = False
+
+    def reset(self) -> None:
+        """Forget the requests and the health of the node that had this address before."""
+        self.waiting.clear()
+        self.outbox.clear()
+        self.outside_ms, self.silent_ms = 0, -1
+        self.alive()
+
+    def refused(self, now_ms: int, why: str = "", unknown: bool = False) -> bool:
+        """Record a failed send. Return True if the first connection may still be in progress."""
+        self.cause = why or self.cause
+        self.unknown = unknown
+        if self.refused_ms < 0:
+            self.refused_ms = now_ms
+        waited_ms = now_ms - self.refused_ms
+        self.blocked_ms = now_ms + max(1, min(waited_ms, BLOCK_MS_MAX))
+        waited = "" if unknown else f"no connection for {waited_ms:,} ms"
+        self.note = ": ".join(filter(None, (waited, self.cause)))
+        return not self.reached and waited_ms < GRACE_MS

@@ -12,12 +12,11 @@ Only responses start rounds, so this costs nothing while all nodes belong to the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol import outcomes
+from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.ring_identity import RingId as RingId
 from dynamo.client.protocol.wheel import NEVER_MS
-
-if TYPE_CHECKING:
-    from dynamo.client.protocol.routing import Node
 
 ROUND_MS = 100  # the minimum time between rounds
 RECHECK_MS = 1_000  # no round starts this soon after a response from the client's ring
@@ -25,13 +24,6 @@ QUIET_MS = 2_000  # several times the longest delay before a socket reconnects
 # A blocking client receives only during calls, so time alone does not show that a node is silent.
 ROUNDS_MIN = 3
 REPORT_MS = 5_000  # how long a response is trusted; longer than the interval between probes
-
-
-class RingId(NamedTuple):
-    """A ring's name, and the cluster tag that distinguishes it from other rings of that name."""
-
-    name: str
-    tag: bytes
 
 
 class OtherRings:
@@ -100,3 +92,21 @@ class OtherRings:
         if len({rings[address] for address in self.seeds}) > 1:
             return "its seeds belong to different rings"
         return ""
+
+    def adapt_error(
+        self, now_ms: int, op: Op, error: DynamoError, name: str, via: str
+    ) -> DynamoError:
+        """Adapt the error of an expired operation if nodes of another ring may have caused it."""
+        rings = self.rings(now_ms)
+        if not rings:
+            return error
+        if not self.own_ring_responds(op.started_ms):
+            obstacle = self.obstacle(now_ms, name)
+            waiting = "it is still checking whether a node of its ring responds"
+            error = outcomes.wrong_ring(op, now_ms, rings, obstacle or waiting)
+            error.retryable = not obstacle
+            return error
+        if via and op.pinned_address in rings:
+            return outcomes.wrong_ring(op, now_ms, rings, "a node of its ring still responds")
+        error.hint = ". ".join(filter(None, (outcomes.in_other_rings(rings), error.hint)))
+        return error

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dynamo.client.protocol.op import Attempt, Op
-from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.op import Attempt, Node, Op
+from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base.messages import Message
 
 # A larger frame would delay everything behind it (32 KiB take 13 us to send).
@@ -36,6 +37,8 @@ class Outbox:
         """Return all attempts as (address, messages of one frame), and mark them as sent."""
         frames: list[tuple[str, list[Message]]] = []
         dirty, self._dirty = self._dirty, {}
+        version = 0 if ring is None else ring.version
+        timeout_ms_max = NEVER_MS if ring is None else ring.timeout_ms_max
         for node in dirty:
             tries, node.outbox = node.outbox, []
             batch: list[Message] = []
@@ -47,7 +50,7 @@ class Outbox:
                 if batch and size + cost > FRAME_BYTES_MAX:
                     frames.append((node.address, batch))
                     batch, size = [], 0
-                batch.append(item.message(now_ms, ring))
+                batch.append(item.message(now_ms, version, timeout_ms_max))
                 self.sent += 1
                 size += cost
             if batch:

@@ -7,17 +7,16 @@ with an error that promises that nothing was done.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo.client import errors
+from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.ring_identity import RingId
+from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
-
-if TYPE_CHECKING:
-    from dynamo.client.protocol.op import Op
-    from dynamo.client.protocol.other_rings import RingId
-    from dynamo.client.protocol.routing import Node, Ring
+from dynamo.core.quorum.levels import quorum
 
 _FINAL: dict[int, type[errors.OperationError]] = {
     m.TOO_LARGE: errors.ValueTooLarge,
@@ -70,7 +69,7 @@ def required(op: Op, ring: Ring | None) -> int:
     if level == m.ALL:
         return ring.n
     if level == m.QUORUM:
-        return ring.n // 2 + 1
+        return quorum(ring.n)
     return ring.w if op.kind is m.Put else ring.r
 
 

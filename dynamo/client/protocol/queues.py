@@ -9,21 +9,8 @@ timeout, because the call ahead may be running a slow user function or may have 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.core.base import messages as m
-
-if TYPE_CHECKING:
-    from dynamo.client.protocol.op import Op
-
-
-class QueueTicket:
-    """One call in the queue of its key."""
-
-    __slots__ = ("begun",)
-
-    def __init__(self) -> None:
-        self.begun = False
 
 
 class Queues:

@@ -7,157 +7,17 @@ order of preference: if all nodes are avoided, requests still go to the best of 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from dynamo.client.errors import ConfigurationError
+from dynamo.client.errors import ConfigurationError, DynamoError
+from dynamo.client.protocol.op import Node as Node
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
-from dynamo.core.base.messages import Malformed
+from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.quorum.levels import quorum
 
-if TYPE_CHECKING:
-    from dynamo.client.protocol.op import Attempt, Op
-
-NEVER_MS = 1 << 60
-PROBE_MS_MIN = 100
-PROBE_MS_MAX = 4_000
-BLOCK_MS_MAX = 64
-# The first connection to a node may take this long, so earlier send failures are ignored.
-GRACE_MS = 150
-# How long to avoid a node that reported that it is not a member, even if it responds.
-OUTSIDE_MS = 1_000
 _MEMBERS_MAX = 4_096
-
-
-class Node:
-    """One node address, with its pending requests and its health."""
-
-    __slots__ = (
-        "address",
-        "answered_ms",
-        "avoided",
-        "blocked_ms",
-        "cause",
-        "denied",
-        "failures",
-        "first_probe_req",
-        "latency_ms",
-        "name",
-        "note",
-        "outbox",
-        "outside_ms",
-        "probe_ms",
-        "probe_req",
-        "reached",
-        "refused_ms",
-        "resting",
-        "round_trip_ms",
-        "silent_ms",
-        "unknown",
-        "waiting",
-    )
-
-    def __init__(self, address: str, name: str = "") -> None:
-        self.address = address
-        self.name = name
-        self.outbox: list[Attempt] = []
-        self.waiting: dict[int, Attempt] = {}  # by request number
-        self.resting: dict[Op, None] = {}  # operations that wait for this node to be reachable
-        self.latency_ms = 1.0  # moving average
-        self.round_trip_ms = 0  # the shortest response time so far, or 0
-        self.failures = 0  # in a row
-        self.avoided = False
-        self.probe_ms = 0  # the earliest time of the next probe
-        self.probe_req = 0
-        self.first_probe_req = 0  # of the oldest probe whose response is still awaited
-        self.reached = False  # it has been connected at least once
-        self.blocked_ms = 0  # no send is attempted before this time
-        self.refused_ms = -1  # the first failed send since it was last reachable
-        self.answered_ms = -1
-        self.silent_ms = -1  # since when it has accepted requests without responding
-        self.outside_ms = 0  # treated as a non-member until this time
-        self.denied = False  # it rejected this client's access key
-        self.note = "not tried"  # reported if no node can be reached
-        self.cause = ""  # why there is no connection, if the driver knows
-        self.unknown = False  # its host name does not resolve
-
-    def __repr__(self) -> str:
-        state = "avoided" if self.avoided else "ok"
-        return f"<{self.shown} {state}, {len(self.waiting)} waiting>"
-
-    @property
-    def shown(self) -> str:
-        """The node's name, or its address if the name is not known yet."""
-        return self.name or self.address
-
-    def patience_ms(self, left_ms: int, tries: int, is_pinned: bool) -> int:
-        """How long to wait for a response when this much time and these attempts are left.
-
-        A distant coordinator gets time for its own round trip to a replica, but no more than two
-        thirds of the time. A pinned node may be close and still forward to distant replicas.
-        """
-        usual_ms = int(self.latency_ms) if is_pinned else self.round_trip_ms
-        return max(1, left_ms // tries, min(usual_ms * 5 // 2, left_ms * 2 // 3))
-
-    def failed(self, now_ms: int) -> None:
-        """Avoid the node until it recovers, and schedule a probe."""
-        self.failures += 1
-        self.avoided = True
-        self.probe_ms = now_ms + min(PROBE_MS_MIN << min(self.failures - 1, 10), PROBE_MS_MAX)
-
-    def outside(self, now_ms: int) -> None:
-        """Avoid a node that reports that it is not a member."""
-        self.failed(now_ms)
-        self.outside_ms = now_ms + OUTSIDE_MS
-        self.note = "does not belong to the ring"
-
-    def silent(self, now_ms: int) -> None:
-        """Record that an attempt timed out without a response."""
-        self.failed(now_ms)
-        self.note = "silent"
-        if self.silent_ms < 0:
-            self.silent_ms = now_ms
-
-    def answered(self, now_ms: int) -> None:
-        """Record a response."""
-        self.answered_ms = now_ms
-        self.silent_ms = -1
-        if self.failures and now_ms >= self.outside_ms:
-            self.alive()
-
-    def connected(self) -> bool:
-        """Record a connection and return whether the node is healthy. A silent one must respond."""
-        self.reached = True
-        self.unknown = False
-        self.cause = ""
-        self.refused_ms = -1
-        self.blocked_ms = 0
-        if self.silent_ms < 0:
-            self.alive()
-        return not self.avoided
-
-    def alive(self) -> None:
-        """Mark the node as healthy."""
-        self.failures = 0
-        self.avoided = False
-        self.denied = False
-
-    def reset(self) -> None:
-        """Forget the requests and the health of the node that had this address before."""
-        self.waiting.clear()
-        self.outbox.clear()
-        self.outside_ms, self.silent_ms = 0, -1
-        self.alive()
-
-    def refused(self, now_ms: int, why: str = "", unknown: bool = False) -> bool:
-        """Record a failed send. Return True if the first connection may still be in progress."""
-        self.cause = why or self.cause
-        self.unknown = unknown
-        if self.refused_ms < 0:
-            self.refused_ms = now_ms
-        waited_ms = now_ms - self.refused_ms
-        self.blocked_ms = now_ms + max(1, min(waited_ms, BLOCK_MS_MAX))
-        waited = "" if unknown else f"no connection for {waited_ms:,} ms"
-        self.note = ": ".join(filter(None, (waited, self.cause)))
-        return not self.reached and waited_ms < GRACE_MS
 
 
 class Ring:
@@ -190,8 +50,8 @@ class Ring:
         self.version = version = said.version
         self.n = n
         self.partitions = partitions = said.partitions
-        self.r = said.r or n // 2 + 1
-        self.w = said.w or n // 2 + 1
+        self.r = said.r or quorum(n)
+        self.w = said.w or quorum(n)
         if not members:
             raise Malformed(
                 "the node has no ring yet; `dynamo status` shows what it is waiting for"
@@ -243,6 +103,29 @@ class Ring:
                 f"via={name!r} is not a node of the ring, which has {', '.join(self.by_name)}"
             )
         return node
+
+
+class RequestRouter:
+    """The part of the engine that its helpers use: the ring, the load, and sending operations."""
+
+    def __init__(self) -> None:
+        self.ring: Ring | None = None
+        self.in_flight = 0
+        self.queued_bytes = 0
+
+    def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
+        """Send the operation to the best node, or hold it until that node is reachable."""
+        raise AssertionError("implemented by the engine")
+
+    def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
+        """Queue an attempt for a node, adding `flags` to the operation's own."""
+        raise AssertionError("implemented by the engine")
+
+    def end(
+        self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
+    ) -> None:
+        """Finish an operation."""
+        raise AssertionError("implemented by the engine")
 
 
 def _spread(owners: list[tuple[Node, ...]]) -> list[tuple[Node, ...]]:

@@ -8,18 +8,14 @@ The engine never retries one; the watch decides what follows.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.routing import RequestRouter
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
-
-if TYPE_CHECKING:
-    from dynamo.client.protocol.discovery import RingDiscovery
-    from dynamo.client.protocol.engine import Engine
-    from dynamo.client.protocol.routing import Node
 
 # Long timers are set in steps, because the wheel keeps a cancelled one until it is due.
 TIMER_STEP_MS = 5_000
@@ -90,7 +86,12 @@ class Waits:
     __slots__ = ("_engine", "_finder", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
 
     def __init__(
-        self, engine: Engine, finder: RingDiscovery, wheel: Wheel, ops: dict[Op, None], via: str
+        self,
+        engine: RequestRouter,
+        finder: RingDiscovery,
+        wheel: Wheel,
+        ops: dict[Op, None],
+        via: str,
     ) -> None:
         self._engine = engine
         self._finder = finder

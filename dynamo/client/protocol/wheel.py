@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import Op
 
 NEVER_MS = 1 << 60
 

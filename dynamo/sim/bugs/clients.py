@@ -99,14 +99,14 @@ def retried_under_another_id(patcher: Patcher) -> None:
     real_message, real_note = Attempt.message, Client._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first attempt
 
-    def message(self: Attempt, now_ms: int, ring: Any) -> Any:
+    def message(self: Attempt, now_ms: int, version: int, timeout_ms_max: int) -> Any:
         op = self.op
         if op is None or not op.put_id or not op.sent:
-            return real_message(self, now_ms, ring)
+            return real_message(self, now_ms, version, timeout_ms_max)
         first = op.put_id
         op.put_id = first[:at] + bytes([op.sent % 256]) + first[at + 1 :]
         try:
-            return real_message(self, now_ms, ring)
+            return real_message(self, now_ms, version, timeout_ms_max)
         finally:
             op.put_id = first
 

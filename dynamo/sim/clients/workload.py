@@ -24,8 +24,7 @@ from math import fsum
 from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
-from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op
-from dynamo.client.protocol.queues import QueueTicket
+from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op, QueueTicket
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
