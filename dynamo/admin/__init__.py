@@ -22,12 +22,16 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from dynamo.admin.client import AdminClient, connect
     from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+    from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
     from dynamo.admin.progress import ProgressReport
 
 __all__ = [
     "AdminClient",
+    "ChangePlan",
+    "ChangeTask",
     "ProgressReport",
     "Refused",
+    "RepairResult",
     "TaskEnded",
     "Unfinished",
     "Unhealthy",
@@ -38,6 +42,7 @@ __all__ = [
 _MODULES = {
     "client": ("AdminClient", "connect"),
     "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
+    "operations": ("ChangePlan", "ChangeTask", "RepairResult"),
     "progress": ("ProgressReport",),
 }
 

@@ -2,9 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
+from collections.abc import Callable
+from itertools import chain
 
+from dynamo.admin import suggest
+from dynamo.admin.changes import ContactNode, choose_contact
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+from dynamo.admin.progress import ProgressReport, wait_until
+from dynamo.client.formatting import duration_text
 from dynamo.core.base import reports
+
+RUNNING = "running"
+POLL_S = 0.25
+# How long to tolerate no response while following a task, since nodes may be restarting.
+SILENCE_S = 30.0
+# How long a ring can be unresponsive after a commit.
+BUSY_S = 10.0
 
 _VERBS = {"joins": "join", "leaves": "leave", "is": "remove", "gets": "reweight"}
 # "n6 takes over from n2, which leaves". Earlier releases have other words after "takes".
@@ -18,10 +35,105 @@ def task_nodes(report: reports.Task) -> dict[str, str]:
     """
     if "nodes" in report:
         return report["nodes"]
-    words = {}
+    words: dict[str, str] = {}
     for sentence in report["changes"]:
         if match := _REPLACEMENT.match(sentence):
             words |= {match["new"]: "joins", match["old"]: match["word"]}
         elif match := re.match(r"(\S+) (\w+)", sentence):
             words[match[1]] = match[2]
     return {node: _VERBS[word] for node, word in words.items() if word in _VERBS}
+
+
+def done_text(task: reports.Task) -> str:
+    """Format a task's progress, as in "26 of 38 (68 %)"."""
+    done, total = task["arcs_done"], task["arcs"]
+    return f"{done:,} of {total:,} ({100 * done // total} %)" if total else "–"
+
+
+def task_progress(task: reports.Task) -> ProgressReport:
+    return ProgressReport(f"{task['task']}: partitions in place", task["arcs_done"], task["arcs"])
+
+
+def list_tasks(connection: AdminConnection, contact: ContactNode) -> list[reports.Task]:
+    """Return the contact's tasks, newest first, adding the blockers that other nodes report."""
+    up = {name for name, member in contact.members.items() if member["state"] == "up"}
+    nodes = {name: address for name, address in connection.nodes().items() if name in up}
+    replies = connection.transport.status(
+        nodes | {contact.name: contact.address}, reports.TASKS, connection.query_timeout
+    )
+    tasks = list(own["tasks"]) if (own := replies.get(contact.name)) else []
+    reported = [task for reply in replies.values() for task in reply.get("tasks", ())]
+    for task in tasks:
+        local = [x.get("waiting_here", ()) for x in reported if x["task"] == task["task"]]
+        task["waiting"] = [*map(suggest.from_node, dict.fromkeys(chain(task["waiting"], *local)))]
+        task.pop("waiting_here", None)
+    return sorted(tasks, key=lambda task: -task["started_wall_ms"])
+
+
+def await_contact(connection: AdminConnection) -> ContactNode:
+    """Retry `choose_contact` for as long as a ring can be unresponsive after a commit."""
+    deadline = time.monotonic() + min(BUSY_S, connection.timeout or BUSY_S)
+    while True:
+        try:
+            return choose_contact(connection)
+        except (ConnectionError, Unhealthy):
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(POLL_S)
+
+
+def fetch_task(
+    connection: AdminConnection, task_id: str, deadline: float = math.inf
+) -> reports.Task:
+    """Fetch a task, retrying while no node reports on it. Raises Unfinished."""
+
+    def poll() -> reports.Task | None:
+        try:
+            tasks = list_tasks(connection, choose_contact(connection))
+        except (ConnectionError, Unhealthy, Refused):
+            return None
+        return next((task for task in tasks if task["task"] == task_id), None)
+
+    began = time.monotonic()
+    if task := wait_until(poll, min(SILENCE_S, deadline - began), POLL_S):
+        return task
+    if deadline - began <= SILENCE_S:
+        raise _still_running(task_id)
+    silence = duration_text(time.monotonic() - began)
+    raise Unfinished(f"no node has reported on {task_id} for {silence}")
+
+
+def await_task(
+    connection: AdminConnection,
+    task_id: str,
+    timeout: float | None,
+    on_report: Callable[[reports.Task], None],
+) -> reports.Task:
+    """Wait until a task is no longer running, and return its last report. Raises Unfinished."""
+    deadline = time.monotonic() + (timeout or math.inf)
+
+    def poll() -> reports.Task | None:
+        task = fetch_task(connection, task_id, deadline)
+        on_report(task)
+        return None if task["state"] == RUNNING else task
+
+    if task := wait_until(poll, timeout, POLL_S):
+        return task
+    raise _still_running(task_id)
+
+
+def _still_running(task_id: str) -> Unfinished:
+    return Unfinished(
+        f"{task_id} did not finish in time and is still running",
+        hint=f"Watch it: {suggest.command('tasks', task_id, wait=True)}",
+    )
+
+
+def check_done(task: reports.Task) -> None:
+    """Raise TaskEnded if a task that has ended was aborted or superseded."""
+    if task["state"] != "done":
+        why = next(iter(task.get("waiting", ())), "")
+        raise TaskEnded(
+            f"{task['task']} was {task['state']} with {done_text(task)} partitions in place",
+            hint=f"{why[:1].upper()}{why[1:]}" if why else f"All tasks: {suggest.command('tasks')}",
+        )

@@ -10,6 +10,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 import xml.etree.ElementTree as ET
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,8 +18,9 @@ from typing import Any
 
 import pytest
 
-from dynamo.cli.change import tasks
-from dynamo.cli.common import changing, exits
+from dynamo.admin import tasks
+from dynamo.cli.change.tasks import _next_command
+from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
 from tests.support.fakering import FakeNode, FakeRing
@@ -104,7 +106,7 @@ def test_staging_waits_for_a_newly_started_node(
         assert 0 < seconds < 1
         ring.nodes["n6"] = FakeNode(7006, "", 1, "out")
 
-    monkeypatch.setattr(changing.time, "sleep", time_passes)
+    monkeypatch.setattr(time, "sleep", time_passes)
     text = said(capsys, "cluster", *argv)
     assert "Waiting for the ring to discover n6.\n" in text
     assert [(verb, body["verb"]) for _, verb, body in ring.done] == [("stage", argv[0])]
@@ -419,7 +421,7 @@ def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) 
     text = said(capsys, "cluster", "commit", "--yes", "--wait")
     assert "Next: dynamo node stop -c FILE for n2: it holds no data" in text
     both = ["n5 takes the places of n3, which leaves", "n2 leaves"]
-    assert "for n3 and n2: they hold no data" in tasks._after(both)
+    assert "for n3 and n2: they hold no data" in _next_command({"changes": both})
 
 
 def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: Out) -> None:
@@ -435,7 +437,7 @@ def test_ctrl_c_leaves_the_task_running_and_suggests_next_commands(
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(tasks.time, "sleep", interrupted)
+    monkeypatch.setattr(time, "sleep", interrupted)
     text = said(capsys, "tasks", "--wait", code=exits.INTERRUPTED)
     assert "dynamo tasks c3-9f21 --wait" in text
     assert "dynamo tasks c3-9f21 --abort" in text
@@ -446,16 +448,16 @@ def test_tasks_wait_survives_a_temporarily_unreachable_ring(
     moving: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = 0
-    asked = tasks.contact
+    choose_contact = tasks.choose_contact
 
-    def now_and_then(shell: Any) -> Any:
+    def now_and_then(connection: Any) -> Any:
         nonlocal calls
         calls += 1
         if calls in (1, 3, 4):
             raise ConnectionError
-        return asked(shell)
+        return choose_contact(connection)
 
-    monkeypatch.setattr(tasks, "contact", now_and_then)
+    monkeypatch.setattr(tasks, "choose_contact", now_and_then)
     moving.step = 20
     assert "DONE" in said(capsys, "tasks", "c3", "--wait")
     assert calls >= 5

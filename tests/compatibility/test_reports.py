@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import dynamo
-from dynamo.cli.common.changing import change, contact
+from dynamo.admin.changes import choose_contact, send_change
 from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
@@ -49,18 +49,21 @@ def test_replies_match_their_declared_types(
         monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=2, partitions=8) as ring, Shell(True, ring.url, 30) as shell:
         shell.connection.client().put("k", "value")
-        at = contact(shell)
+        at = choose_contact(shell.connection)
         bucket = {"bucket": b"b".hex(), "set": {"r": 1}}
-        check(change(shell, at, reports.CHANGE_BUCKET, bucket), reports.Bucket)
+        check(send_change(shell.connection, at, reports.CHANGE_BUCKET, bucket), reports.Bucket)
         reweight = {"verb": "reweight", "node": "n2", "weight": 2}
-        check(change(shell, at, reports.STAGE, reweight), reports.Staged)
-        plan = change(shell, at, reports.PLAN, {})
+        check(send_change(shell.connection, at, reports.STAGE, reweight), reports.Staged)
+        plan = send_change(shell.connection, at, reports.PLAN, {})
         check(plan, reports.Plan)
-        check(change(shell, at, reports.COMMIT, {"plan": plan["plan"]}), reports.Committed)
+        check(
+            send_change(shell.connection, at, reports.COMMIT, {"plan": plan["plan"]}),
+            reports.Committed,
+        )
         for query, kind in QUERIES.items():
             check(shell.connection.query(query)[at.name], kind)
         check(
             shell.connection.transport.backup(at.address, str(tmp_path / "backup"), 30)[0],
             reports.Backup,
         )
-        check(change(shell, at, reports.DRAIN, {}), reports.Drained)
+        check(send_change(shell.connection, at, reports.DRAIN, {}), reports.Drained)

@@ -7,9 +7,10 @@ from typing import Any
 
 import click
 
+from dynamo.admin.changes import choose_contact, send_change
 from dynamo.admin.usage import bucket_usage
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import YES, change, confirm, contact
+from dynamo.cli.common.changing import YES, confirm
 from dynamo.cli.common.shared import (
     DURATION,
     GROUP,
@@ -114,9 +115,9 @@ def set_(
         raise click.UsageError(f"specify a property: --{', --'.join(NAMES)}, or --default")
     if both := [name for name in NAMES if NAMES[name] in wanted and name in defaults]:
         raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
-    at = contact(shell)
+    at = choose_contact(shell.connection)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}
-    _tell(shell, change(shell, at, reports.CHANGE_BUCKET, body))
+    _tell(shell, send_change(shell.connection, at, reports.CHANGE_BUCKET, body))
 
 
 def _raw(name: str | bytes) -> bytes:
@@ -186,7 +187,7 @@ def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
 
 
 def _all(shell: Shell) -> list[reports.Bucket]:
-    at = contact(shell)
+    at = choose_contact(shell.connection)
     found = shell.connection.transport.status(
         {at.name: at.address}, reports.BUCKETS, shell.connection.query_timeout
     ).get(at.name)

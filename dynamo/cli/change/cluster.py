@@ -5,28 +5,28 @@ Only `commit` changes ownership, and it fails if the plan differs from the one r
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from difflib import get_close_matches
-from typing import Any, cast
-
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.errors import Refused
-from dynamo.cli.common.changing import (
-    DRY_RUN,
-    YES,
-    Contact,
-    await_heard,
-    change,
-    confirm,
-    contact,
-    print_staged,
-    words,
+from dynamo.admin.changes import (
+    ContactNode,
+    abandoned_nodes,
+    await_discovery,
+    check_known,
+    choose_contact,
+    clear_staged,
+    commit_plan,
+    describe_change,
+    fetch_plan,
+    membership_change,
+    stage_change,
+    staged_for,
 )
+from dynamo.admin.errors import Refused
+from dynamo.cli.common.changing import DRY_RUN, YES, confirm, print_staged
 from dynamo.cli.common.shared import HelpFirst, Shell, command, group
 from dynamo.cli.nodes.config import init as init_of_config
-from dynamo.client.formatting import join_words, plural
+from dynamo.client.formatting import escaped, join_words, plural
 from dynamo.core.base import reports
 
 WEIGHT = click.IntRange(1, 1 << 20)
@@ -76,8 +76,8 @@ def join(shell: Shell, node: str, weight: int | None, dry_run: bool) -> None:
     First start the node with a file from `dynamo config init --join`, or with `dynamo node start
     --join`. If it has only just started, the command waits for the ring to discover it.
     """
-    at = await_heard(shell, "" if dry_run else node)
-    _stage(shell, at, {"verb": "join", "node": node, "weight": weight}, dry_run)
+    contact = _contact_for_join(shell, node, dry_run)
+    _stage(shell, contact, membership_change("join", node, weight=weight), dry_run)
 
 
 @command(
@@ -94,7 +94,7 @@ def leave(shell: Shell, node: str, dry_run: bool) -> None:
 
     The node must be up. If it is permanently down, use `remove` or `replace`.
     """
-    _stage(shell, contact(shell), {"verb": "leave", "node": node}, dry_run)
+    _stage(shell, choose_contact(shell.connection), membership_change("leave", node), dry_run)
 
 
 @command(
@@ -115,10 +115,10 @@ def remove(shell: Shell, node: str, force: bool, discard: bool, dry_run: bool, y
     Its replicas are rebuilt from the remaining ones. Only a node with an empty data directory can
     reuse its name. For a node that is up, use `leave`.
     """
-    at = contact(shell)
-    _preview(shell, at, node, force, discard, yes or dry_run)
-    body = {"verb": "remove", "node": node, "force": force, "discard": discard}
-    _stage(shell, at, body, dry_run)
+    contact = choose_contact(shell.connection)
+    _preview(shell, contact, node, force, discard, yes or dry_run)
+    change = membership_change("remove", node, force=force, discard=discard)
+    _stage(shell, contact, change, dry_run)
 
 
 @command(
@@ -155,11 +155,11 @@ def replace(
             "specify exactly one replacement: "
             f"{suggest.command('cluster replace', node, 'NEWCOMER')}"
         )
-    at = await_heard(shell, "" if dry_run else newcomer or by)
-    body = {"verb": "replace", "node": node, "by": newcomer or by}
+    contact = _contact_for_join(shell, newcomer or by, dry_run)
     if force or discard:
-        _preview(shell, at, node, force, discard, yes or dry_run)
-    _stage(shell, at, body | {"force": force, "discard": discard}, dry_run)
+        _preview(shell, contact, node, force, discard, yes or dry_run)
+    change = membership_change("replace", node, by=newcomer or by, force=force, discard=discard)
+    _stage(shell, contact, change, dry_run)
 
 
 @command(
@@ -173,41 +173,42 @@ def replace(
 @DRY_RUN
 def reweight(shell: Shell, node: str, weight: int, dry_run: bool) -> None:
     """Stage a new WEIGHT for NODE, which sets its share of data relative to other nodes."""
-    _stage(shell, contact(shell), {"verb": "reweight", "node": node, "weight": weight}, dry_run)
+    change = membership_change("reweight", node, weight=weight)
+    _stage(shell, choose_contact(shell.connection), change, dry_run)
 
 
-def _preview(shell: Shell, at: Contact, node: str, force: bool, discard: bool, yes: bool) -> None:
+def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
+    if dry_run or not node:
+        return choose_contact(shell.connection)
+    message = f"Waiting for the ring to discover {escaped(node)}."
+    return await_discovery(shell.connection, node, lambda _: shell.say(message))
+
+
+def _preview(
+    shell: Shell, contact: ContactNode, node: str, force: bool, discard: bool, yes: bool
+) -> None:
     """Show the effect of removing a node, and ask the user to confirm its name."""
     from dynamo.cli.change.removing import preview
 
-    _check_name(at, node)
-    if at.members[node]["state"] == "up":
+    check_known(contact, node)
+    if contact.members[node]["state"] == "up":
         return  # the ring rejects this change and suggests an alternative
     preview(shell, node, force, discard)
     confirm(shell, node, yes, f"{node} will be removed permanently when this is committed")
 
 
-def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) -> None:
+def _stage(shell: Shell, contact: ContactNode, change: reports.StagedChange, dry_run: bool) -> None:
     """Stage one change and list all staged changes. A dry run only describes the change."""
-    given = {name: value for name, value in body.items() if value not in (False, None)}
-    wanted = cast(reports.StagedChange, given)
     if dry_run:
-        _check_name(at, body["node"])
-        shell.print_result({"would_stage": wanted}, f"Would stage: {words(wanted)}.", "")
+        check_known(contact, change["node"])
+        shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
-    staged = change(shell, at, reports.STAGE, wanted)["staged"]
+    staged = stage_change(shell.connection, contact, change)
     if shell.json:
         shell.emit({"staged": staged})
         return
     print_staged(shell, staged)
     shell.say(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
-
-
-def _check_name(at: Contact, node: str) -> None:
-    if node not in at.members:
-        close = get_close_matches(node, at.members, 1)
-        guess = f"did you mean {close[0]}?" if close else f"known: {', '.join(at.members)}"
-        raise Refused(f"unknown node {node!r}; {guess}")
 
 
 # --- plan, commit, clear --------------------------------------------------------------------------
@@ -229,22 +230,22 @@ def plan(shell: Shell) -> None:
     """
     from dynamo.cli.change import planview
 
-    at = contact(shell)
+    contact = choose_contact(shell.connection)
     try:
-        made = change(shell, at, reports.PLAN, {})
+        report = fetch_plan(shell.connection, contact)
     except Refused as refusal:
-        if at.staged:
+        if contact.staged:
             raise
         text = f"There is nothing to plan: {refusal}."
         shell.print_result({"plan": "", "staged": []}, text, "dynamo cluster --help")
         return
     if shell.json:
-        shell.emit(made)
+        shell.emit(report)
         return
-    planview.draw(shell, made)
+    planview.draw(shell, report)
     shell.say(
         "\nNothing has changed yet. Apply: "
-        f"{suggest.command('cluster commit', made['plan'])}\n                         Clear: "
+        f"{suggest.command('cluster commit', report['plan'])}\n                         Clear: "
         f"{suggest.command('cluster clear')}"
     )
 
@@ -272,45 +273,40 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
 
     if plan and len(plan) < PLAN_DIGITS_MIN:
         raise click.UsageError(f"{plan!r} is too short: give at least {PLAN_DIGITS_MIN} digits")
-    at = contact(shell)
-    made = change(shell, at, reports.PLAN, {})
-    if not made["plan"].startswith(plan):
-        raise Refused(
-            f"the ring or the staged changes have changed since plan {plan}: nothing was committed",
-            then=suggest.command("cluster plan"),
-        )
-    if not shell.json and (dry_run or not yes) and (dry_run or not plan or made.get("loss")):
-        planview.draw(shell, made)
+    contact = choose_contact(shell.connection)
+    report = fetch_plan(shell.connection, contact, plan)
+    if not shell.json and (dry_run or not yes) and (dry_run or not plan or report.get("loss")):
+        planview.draw(shell, report)
         shell.print()
     if dry_run:
-        told = {"would_commit": made["plan"], "arcs": made["arcs"], "moves": made["moves"]}
-        shell.print_result(told, "Nothing was changed: this was a dry run.", "")
+        summary = {"would_commit": report["plan"], "arcs": report["arcs"], "moves": report["moves"]}
+        shell.print_result(summary, "Nothing was changed: this was a dry run.", "")
         return None
-    _confirm_plan(shell, made, plan, yes)
-    return _committed(shell, change(shell, at, reports.COMMIT, {"plan": made["plan"]}), wait)
+    _confirm_plan(shell, report, plan, yes)
+    return _print_committed(shell, commit_plan(shell.connection, contact, report), wait)
 
 
-def _confirm_plan(shell: Shell, made: reports.Plan, given: str, yes: bool) -> None:
+def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) -> None:
     """Confirm a lossy plan by node names, and a plan given without an id by "yes"."""
-    if made.get("loss"):
-        gone = [change["node"] for change in made["staged"] if change.get("force")]
-        gone = gone or [change["node"] for change in made["staged"]]
-        confirm(shell, " ".join(gone), yes, "This may lose acknowledged writes")
-    elif not given:
+    if abandoned := abandoned_nodes(report):
+        confirm(shell, " ".join(abandoned), yes, "This may lose acknowledged writes")
+    elif not given_id:
         confirm(shell, "yes", yes, "The plan above will be applied")
 
 
-def _committed(shell: Shell, told: reports.Committed, wait: bool) -> int | None:
-    from dynamo.cli.change.tasks import follow
+def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> int | None:
+    from dynamo.cli.change.tasks import follow_task
 
-    task = told["task"]
+    task = committed["task"]
     if wait:
         shell.say(f"Committed as task {task}.")
-        return follow(shell, task)
-    text = f"Committed as task {task}: {plural(told['arcs'], 'partition')} will change owners, "
-    text += f"{plural(told['moves'], 'replica')} will move."
+        return follow_task(shell, task)
+    text = (
+        f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will change owners, "
+        f"{plural(committed['moves'], 'replica')} will move."
+    )
     shell.print_result(
-        told,
+        committed,
         text,
         f"{suggest.command('tasks', task, wait=True)}, or {suggest.command('transfers')}",
     )
@@ -328,18 +324,20 @@ def _committed(shell: Shell, told: reports.Committed, wait: bool) -> int | None:
 @DRY_RUN
 def clear(shell: Shell, node: str, dry_run: bool) -> None:
     """Discard the staged changes. To stop a committed change, use `dynamo tasks --abort`."""
-    at = contact(shell)
-    going = [change for change in at.staged if not node or change["node"] == node]
-    if not going:
+    contact = choose_contact(shell.connection)
+    cleared = staged_for(contact, node)
+    if not cleared:
         whose = f" for {node}" if node else ""
-        shell.print_result({"forgotten": [], "staged": at.staged}, f"Nothing is staged{whose}.", "")
+        shell.print_result(
+            {"forgotten": [], "staged": contact.staged}, f"Nothing is staged{whose}.", ""
+        )
         return
-    gone = join_words(words(change) for change in going)
+    described = join_words(describe_change(change) for change in cleared)
     if dry_run:
-        shell.print_result({"would_forget": going}, f"Would clear: {gone}.", "")
+        shell.print_result({"would_forget": cleared}, f"Would clear: {described}.", "")
         return
-    left = change(shell, at, reports.CLEAR, {"node": node} if node else {}).get("staged", [])
-    shell.print_result({"forgotten": going, "staged": left}, f"Cleared: {gone}.", "")
+    left = clear_staged(shell.connection, contact, node)
+    shell.print_result({"forgotten": cleared, "staged": left}, f"Cleared: {described}.", "")
 
 
 # --- init -----------------------------------------------------------------------------------------

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import time
-from itertools import chain
-from typing import Any
+from contextlib import ExitStack
 
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+from dynamo.admin.changes import ContactNode, choose_contact, send_change
+from dynamo.admin.tasks import (
+    RUNNING,
+    await_contact,
+    await_task,
+    check_done,
+    done_text,
+    list_tasks,
+    task_nodes,
+    task_progress,
+)
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
+from dynamo.cli.common.changing import DRY_RUN
+from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import duration_text, escaped, join_words, plural, time_text
 from dynamo.core.base import reports
 
-POLL_S = 0.25
-# How long to tolerate no response while following a task, since nodes may be restarting.
-SILENCE_S = 30.0
-BUSY_S = 10.0
-RUNNING = "running"
 STYLES = {RUNNING: "bold cyan", "done": "green", "aborted": "yellow", "superseded": "yellow"}
 
 Task = reports.Task
@@ -50,68 +55,41 @@ def tasks(
     """
     if abort and resume:
         raise click.UsageError("--abort cannot be used with --resume")
-    at = _patiently(shell) if wait else contact(shell)
-    known = listed(shell, at)
+    contact = (await_contact if wait else choose_contact)(shell.connection)
+    known = list_tasks(shell.connection, contact)
     if not (task or wait or abort or resume):
         _show_all(shell, known)
         return None
-    found = chosen(known, task, RUNNING if not resume else "aborted")
-    if found is None:
+    selected = select_task(known, task, RUNNING if not resume else "aborted")
+    if selected is None:
         return _nothing_to_do(shell, resume)
     if abort or resume:
-        then = _turn(shell, at, found, "abort" if abort else "resume", dry_run, wait)
-        return follow(shell, then) if wait and not dry_run else None
+        verb = "abort" if abort else "resume"
+        new_task = _abort_or_resume(shell, contact, selected, verb, dry_run, wait)
+        return follow_task(shell, new_task) if wait and not dry_run else None
     if wait:
-        return follow(shell, found["task"])
+        return follow_task(shell, selected["task"])
     if shell.json:
-        shell.emit(found)
+        shell.emit(selected)
     else:
-        _show_one(shell, found)
+        _show_one(shell, selected)
     return None
 
 
-def _patiently(shell: Shell) -> Contact:
-    """Retry `contact`, because a ring can be unresponsive for seconds after a commit."""
-    until = time.monotonic() + min(BUSY_S, shell.timeout or BUSY_S)
-    while True:
-        try:
-            return contact(shell)
-        except (ConnectionError, Unhealthy):
-            if time.monotonic() >= until:
-                raise
-        time.sleep(POLL_S)
-
-
-def listed(shell: Shell, at: Contact) -> list[Task]:
-    """Return the contact's tasks, adding the blockers that other nodes report."""
-    up = {name for name, member in at.members.items() if member["state"] == "up"}
-    nodes = {name: address for name, address in shell.connection.nodes().items() if name in up}
-    answers = shell.connection.transport.status(
-        nodes | {at.name: at.address}, reports.TASKS, shell.connection.query_timeout
-    )
-    known = list(own["tasks"]) if (own := answers.get(at.name)) else []
-    told = [task for answer in answers.values() for task in answer.get("tasks", ())]
-    for task in known:
-        here = [x.get("waiting_here", ()) for x in told if x["task"] == task["task"]]
-        task["waiting"] = [*map(suggest.from_node, dict.fromkeys(chain(task["waiting"], *here)))]
-        task.pop("waiting_here", None)
-    return known
-
-
-def chosen(known: list[Task], word: str, state: str) -> Task | None:
-    """Return the task whose id starts with `word`, or by default the latest in `state`."""
-    if not word:
-        fitting = [task for task in known if task["state"] == state]
-        return max(fitting, key=lambda task: int(task["started_wall_ms"]), default=None)
-    fitting = [task for task in known if task["task"].startswith(word)]
-    exact = [task for task in fitting if task["task"] == word]
-    if len(exact or fitting) == 1:
-        return (exact or fitting)[0]
-    if fitting:
-        ids = join_words([task["task"] for task in fitting])
-        raise click.UsageError(f"{word} matches {ids}: give a longer prefix")
+def select_task(known: list[Task], prefix: str, state: str) -> Task | None:
+    """Return the task whose id starts with `prefix`, or by default the latest in `state`."""
+    if not prefix:
+        matches = [task for task in known if task["state"] == state]
+        return max(matches, key=lambda task: int(task["started_wall_ms"]), default=None)
+    matches = [task for task in known if task["task"].startswith(prefix)]
+    exact = [task for task in matches if task["task"] == prefix]
+    if len(exact or matches) == 1:
+        return (exact or matches)[0]
+    if matches:
+        ids = join_words([task["task"] for task in matches])
+        raise click.UsageError(f"{prefix} matches {ids}: give a longer prefix")
     ids = join_words([task["task"] for task in known]) if known else "none"
-    raise click.UsageError(f"there is no task {word!r}; known tasks: {ids}")
+    raise click.UsageError(f"there is no task {prefix!r}; known tasks: {ids}")
 
 
 def _nothing_to_do(shell: Shell, resume: bool) -> int:
@@ -127,7 +105,6 @@ def _nothing_to_do(shell: Shell, resume: bool) -> int:
 
 
 def _show_all(shell: Shell, known: list[Task]) -> None:
-    known = sorted(known, key=lambda task: -int(task["started_wall_ms"]))
     if shell.json:
         shell.emit({"tasks": known})
         return
@@ -153,21 +130,17 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
     ]
     shell.print(show.table(("TASK", "STATE", "STARTED", ">PARTITIONS DONE", "CHANGES"), rows))
     for task in known:
-        whys = task.get("waiting", ())[:3] if task["state"] == RUNNING else ()
-        if whys:
-            shell.print(show.notes(((f"{task['task']} waiting", "yellow"), why) for why in whys))
+        blockers = task.get("waiting", ())[:3] if task["state"] == RUNNING else ()
+        if blockers:
+            shell.print(
+                show.notes(((f"{task['task']} waiting", "yellow"), why) for why in blockers)
+            )
     running = [task["task"] for task in known if task["state"] == RUNNING]
     if running:
         shell.say(
             f"\nNext: {suggest.command('tasks', running[0], wait=True)}, or "
             f"{suggest.command('transfers')}"
         )
-
-
-def done_text(task: Task) -> str:
-    """Format a task's progress, as in "26 of 38 (68 %)"."""
-    done, total = task["arcs_done"], task["arcs"]
-    return f"{done:,} of {total:,} ({100 * done // total} %)" if total else "–"
 
 
 def _show_one(shell: Shell, task: Task) -> None:
@@ -201,7 +174,9 @@ def _show_one(shell: Shell, task: Task) -> None:
 # --- abort and resume -----------------------------------------------------------------------------
 
 
-def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait: bool) -> str:
+def _abort_or_resume(
+    shell: Shell, contact: ContactNode, task: Task, verb: str, dry_run: bool, wait: bool
+) -> str:
     """Abort or resume a task, and return the id of the new task that does so."""
     name, changes = task["task"], "; ".join(task["changes"])
     if dry_run:
@@ -210,19 +185,20 @@ def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait:
         else:
             shell.print(show.text(f"Would {verb} {name}: {changes}. {_effect(task, verb)}"))
         return str(name)
-    told = change(shell, at, reports.ABORT if verb == "abort" else reports.RESUME, {"task": name})
-    then = str(told.get("undo") or told["task"])
+    request = reports.ABORT if verb == "abort" else reports.RESUME
+    reply = send_change(shell.connection, contact, request, {"task": name})
+    new_task = str(reply.get("undo") or reply["task"])
     if shell.json:
         if not wait:
-            shell.emit(told)
-        return then
+            shell.emit(reply)
+        return new_task
     did = "Aborted" if verb == "abort" else "Resumed"
     shell.print(show.text(f"{did} {name}: {changes}. {_effect(task, verb)}"))
-    if told.get("kept"):
-        shell.print(show.notes((("stays", "yellow"), str(why)) for why in told["kept"]))
+    if reply.get("kept"):
+        shell.print(show.notes((("stays", "yellow"), str(why)) for why in reply["kept"]))
     if not wait:
-        shell.say(f"\nNext: {suggest.command('tasks', then, wait=True)}")
-    return then
+        shell.say(f"\nNext: {suggest.command('tasks', new_task, wait=True)}")
+    return new_task
 
 
 def _effect(task: Task, verb: str) -> str:
@@ -236,13 +212,13 @@ def _effect(task: Task, verb: str) -> str:
 # --- following ------------------------------------------------------------------------------------
 
 
-def follow(shell: Shell, name: str) -> int:
+def follow_task(shell: Shell, name: str) -> int:
     """Show a task's progress until it ends, and return the exit code.
 
     Ctrl-C detaches without stopping the task.
     """
     try:
-        ended = _await(shell, name)
+        ended = _await_with_progress(shell, name)
     except KeyboardInterrupt:
         shell.say(
             "Detached; the change continues in the background.\nWatch again: "
@@ -252,12 +228,7 @@ def follow(shell: Shell, name: str) -> int:
         return exits.INTERRUPTED
     if shell.json:
         shell.emit(ended)
-    if ended["state"] != "done":
-        why = next(iter(ended.get("waiting", ())), "")
-        raise TaskEnded(
-            f"{name} was {ended['state']} with {done_text(ended)} partitions in place",
-            hint=f"{why[:1].upper()}{why[1:]}" if why else f"All tasks: {suggest.command('tasks')}",
-        )
+    check_done(ended)
     if not shell.json:
         took = duration_text(time.time() - ended["started_wall_ms"] / 1000)
         outcome = f"{plural(ended['arcs'], 'partition')} in place"
@@ -266,64 +237,37 @@ def follow(shell: Shell, name: str) -> int:
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
             + show.text(f"{outcome}, {took} after the commit.")
         )
-        shell.say(f"\nNext: {_after(ended['changes'])}")
+        shell.say(f"\nNext: {_next_command(ended)}")
     return exits.OK
 
 
-def _after(changes: list[str]) -> str:
+def _next_command(task: Task) -> str:
     """Suggest the next command. A node that has left the ring still has to be stopped."""
-    leaves = [text.removesuffix(" leaves") for text in changes if text.endswith(" leaves")]
-    left = [text.removesuffix(", which").split()[-1] for text in leaves]
+    left = [node for node, verb in task_nodes(task).items() if verb == "leave"]
     if not left:
         return suggest.command("status")
     holds = "it holds" if len(left) == 1 else "they hold"
     return f"dynamo node stop -c FILE for {join_words(left)}: {holds} no data"
 
 
-def _await(shell: Shell, name: str) -> Task:
-    deadline = time.monotonic() + shell.timeout if shell.timeout else float("inf")
-    heard = time.monotonic()
-    shell.timeout = None  # --timeout covers the whole wait; each query uses the default
-    task = _latest(shell, name)
-    while task is None and time.monotonic() < min(deadline, heard + SILENCE_S):
-        time.sleep(POLL_S)  # the node that received the commit may still be busy with it
-        task = _latest(shell, name)
-    with shell.progress(task["arcs"] if task else None, f"{name}: partitions in place") as bar:
-        said = ""
-        while True:
-            now = time.monotonic()
-            if task is not None:
-                heard = now
-                if moved := task["arcs_done"] - bar.done:
-                    bar.advance(moved)
-                if task["state"] != RUNNING:
-                    return task
-                said = _say_why(shell, bar, name, task, said)
-            elif now - heard > SILENCE_S:
-                raise Unfinished(f"no node has reported on {name} for {duration_text(now - heard)}")
-            if now >= deadline:
-                raise Unfinished(
-                    f"{name} did not finish in time and is still running",
-                    hint=f"Watch it: {suggest.command('tasks', name, wait=True)}",
-                )
-            time.sleep(max(0.0, min(POLL_S, deadline - now)))
-            task = _latest(shell, name)
+def _await_with_progress(shell: Shell, name: str) -> Task:
+    """Wait for a task, showing its progress and each change of its first blocker."""
+    timeout, shell.timeout = shell.timeout, None  # --timeout covers the whole wait, not each query
+    bar: ProgressDisplay | None = None
+    last_blocker = ""
 
+    def show_report(task: Task) -> None:
+        nonlocal bar, last_blocker
+        step, done, total = task_progress(task)
+        bar = bar or stack.enter_context(shell.progress(total, step))
+        if done != bar.done:
+            bar.advance(done - bar.done)
+        blocker = next(iter(task.get("waiting", ())), "")
+        if task["state"] == RUNNING and blocker != last_blocker:
+            last_blocker = blocker
+            bar.rename(f"{name}: waiting" if blocker else step)
+            if blocker:
+                shell.say(f"{name} is waiting: {escaped(blocker)}")
 
-def _say_why(shell: Shell, bar: Any, name: str, task: Task, said: str) -> str:
-    """Print the task's first blocker if it has changed, and return it."""
-    why = next(iter(task.get("waiting", ())), "")
-    if why != said:
-        bar.rename(f"{name}: waiting" if why else f"{name}: partitions in place")
-        if why:
-            shell.say(f"{name} is waiting: {escaped(why)}")
-    return why
-
-
-def _latest(shell: Shell, name: str) -> Task | None:
-    """Fetch the task, or return None if no node can report on it."""
-    try:
-        known = listed(shell, contact(shell))
-    except (ConnectionError, Unhealthy, Refused):
-        return None
-    return next((task for task in known if task["task"] == name), None)
+    with ExitStack() as stack:
+        return await_task(shell.connection, name, timeout, show_report)

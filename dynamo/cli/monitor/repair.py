@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.repair import (
+    REPAIR_S,
+    RepairOutcome,
+    corrupt_keys,
+    differing_partitions,
+    permanent_losses,
+    run_repair,
+    select_partitions,
+    send_repair_command,
+)
 from dynamo.admin.survey import (
     ACCEPT,
-    Answers,
     Survey,
     ask_those,
-    gone_keys,
     keys_lost,
     survey,
 )
@@ -33,15 +38,7 @@ from dynamo.client.formatting import (
 from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.core.base import groups, reports
 
-if TYPE_CHECKING:
-    from dynamo.cli.common.progress import ProgressDisplay
-
-WAIT_S = 600.0
-POLL_S, NUDGE_S = 0.2, 1.0
-READY_S = 10.0
-CONFIRM_S = 0.3  # shorter differences are writes in flight
 SHOWN_MAX = 8
-NO_ROWS = "0" * 16
 
 VERBS = ("status", "pause", "resume", "accept")
 MIB = 1 << 20
@@ -59,7 +56,6 @@ COLUMNS = (
     "LAST PASS",
     ">CORRUPT",
 )
-Roots = dict[int, list[str | None]]  # partition -> each replica's Merkle root, or None
 
 
 class PartitionRange(show.ParamType):
@@ -136,21 +132,27 @@ def repair(
         "--rate": rate,
         "--dry-run": dry_run,
     }
-    _refuse_idle(verb, options)
-    found = survey(shell.connection)
+    _reject_unused_options(verb, options)
+    ring_survey = survey(shell.connection)
     if verb == "status":
-        return _status(shell, found)
-    chosen = _chosen(found, partition_ids, node)
+        return _status(shell, ring_survey)
+    selected = select_partitions(ring_survey, partition_ids, node)
     if dry_run:
-        return _dry_run(shell, found, chosen)
+        return _dry_run(shell, ring_survey, selected)
     if rate is not None:
-        _tell_nodes(shell, found, {"do": "rate", "bytes_per_s": round(rate * MIB)})
+        send_repair_command(
+            shell.connection, ring_survey, {"do": "rate", "bytes_per_s": round(rate * MIB)}
+        )
     if verb:
-        return _accept(shell, found) if verb == "accept" else _turn(shell, found, verb)
-    return _repair(shell, found, chosen, bucket, read)
+        return (
+            _accept(shell, ring_survey)
+            if verb == "accept"
+            else _pause_or_resume(shell, ring_survey, verb)
+        )
+    return _repair(shell, ring_survey, selected, bucket, read)
 
 
-def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
+def _reject_unused_options(verb: str | None, options: dict[str, Any]) -> None:
     """Reject options that would have no effect in this mode."""
     if verb:
         beside, used = f"repair {verb}", ["--rate"] if verb == "resume" else []
@@ -158,57 +160,20 @@ def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
         beside, used = "--dry-run", ["--dry-run", "--range", "--node"]
     else:
         return
-    idle = [name for name, value in options.items() if value and name not in used]
-    if idle:
-        raise click.UsageError(f"{join_words(idle)} cannot be used with {beside}")
-
-
-def _chosen(found: Survey, partition_ids: range | None, node: str | None) -> list[int]:
-    owners = found.ring.owners
-    if node is not None and node not in found.ring.nodes:
-        raise Refused(f"there is no member {node!r}; members: {join_words(found.ring.nodes)}")
-    if partition_ids is not None and partition_ids[-1] >= len(owners):
-        raise Refused(
-            f"there is no partition {partition_ids[-1]}: "
-            f"this ring has partitions 0..{len(owners) - 1}"
-        )
-    return [
-        partition
-        for partition in partition_ids or range(len(owners))
-        if node is None or node in owners[partition]
-    ]
+    unused = [name for name, value in options.items() if value and name not in used]
+    if unused:
+        raise click.UsageError(f"{join_words(unused)} cannot be used with {beside}")
 
 
 # --- comparing ------------------------------------------------------------------------------------
 
 
-def _roots(shell: Shell, found: Survey, partition_ids: list[int]) -> Roots:
-    """Fetch the Merkle roots of these partitions from their replicas."""
-    answers = ask_those(shell.connection, found, reports.ROOTS)
-
-    def said(name: str, partition: int) -> str | None:
-        answer = answers.get(name)
-        if answer is None or partition in answer["unknown"]:
-            return None
-        return str(answer["roots"].get(str(partition), NO_ROWS))
-
-    return {
-        partition: [said(name, partition) for name in found.ring.owners[partition]]
-        for partition in partition_ids
-    }
-
-
-def _unequal(roots: Roots) -> list[int]:
-    return [partition for partition, said in roots.items() if None in said or len(set(said)) > 1]
-
-
-def _dry_run(shell: Shell, found: Survey, partition_ids: list[int]) -> int:
-    differing = _unequal(_roots(shell, found, partition_ids))
-    if differing:
-        time.sleep(CONFIRM_S)
-        differing = _unequal(_roots(shell, found, differing))
+def _dry_run(shell: Shell, ring_survey: Survey, partition_ids: list[int]) -> int:
+    differing = differing_partitions(shell.connection, ring_survey, partition_ids)
     if shell.json:
-        shell.emit({"arcs": len(partition_ids), "differing": differing, "silent": found.silent})
+        shell.emit(
+            {"arcs": len(partition_ids), "differing": differing, "silent": ring_survey.silent}
+        )
     elif differing:
         shell.print(
             show.text(
@@ -216,7 +181,7 @@ def _dry_run(shell: Shell, found: Survey, partition_ids: list[int]) -> int:
                     f"{plural(len(differing), 'partition differs', 'partitions differ')}",
                     "bold yellow",
                 ),
-                f" out of {len(partition_ids):,}: {_named(found, differing)}.",
+                f" out of {len(partition_ids):,}: {_partitions_text(ring_survey, differing)}.",
             )
         )
         shell.say(f"\nNext: {suggest.command('repair')}")
@@ -225,9 +190,9 @@ def _dry_run(shell: Shell, found: Survey, partition_ids: list[int]) -> int:
     return exits.UNHEALTHY if differing else exits.OK
 
 
-def _named(found: Survey, partition_ids: list[int]) -> str:
+def _partitions_text(ring_survey: Survey, partition_ids: list[int]) -> str:
     named = [
-        f"{partition} ({', '.join(found.ring.owners[partition])})"
+        f"{partition} ({', '.join(ring_survey.ring.owners[partition])})"
         for partition in partition_ids[:SHOWN_MAX]
     ]
     more = len(partition_ids) - SHOWN_MAX
@@ -235,149 +200,70 @@ def _named(found: Survey, partition_ids: list[int]) -> str:
 
 
 def _repair(
-    shell: Shell, found: Survey, partition_ids: list[int], bucket: str | None, read: bool
+    shell: Shell, ring_survey: Survey, partition_ids: list[int], bucket: str | None, read: bool
 ) -> int:
-    began = time.monotonic()
-    before = _brought(found.answers)
-    if read:  # scrub first, so that anti-entropy repairs what it finds
-        _read_all(shell, found)
-    ask_those(shell.connection, found, reports.EXCHANGE)
-    left: list[int] = []
-    if bucket is not None:
-        shell.connection.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
-    else:
-        with shell.progress(len(partition_ids), "partitions") as progress:
-            left = _await_equal(shell, found, partition_ids, progress)
-    after = _await_ready(shell)
-    lost, gone = lost_keys(ask_those(shell.connection, after, reports.REPAIR)), _all_gone(after)
-    told = {
-        "arcs": len(partition_ids),
-        "differing": [partition for partition in left if not _misses(found, partition)],
-        "unknown": [partition for partition in left if _misses(found, partition)],
-        "rows_brought": max(0, _brought(after.answers) - before),
-        "took_s": round(time.monotonic() - began, 3),
-        "lost": [_key_json(full) for full in lost],
-        "gone": gone,
-        "silent": after.silent,
-    }
+    with shell.progress_callback() as progress:
+        outcome = run_repair(
+            shell.connection,
+            ring_survey,
+            partition_ids,
+            bucket=bucket,
+            scrub=read,
+            timeout=shell.timeout or REPAIR_S,
+            progress=progress,
+        )
     if shell.json:
-        shell.emit(told)
+        shell.emit(
+            {
+                "arcs": len(partition_ids),
+                "differing": outcome.differing,
+                "unknown": outcome.not_compared,
+                "rows_brought": outcome.rows_transferred,
+                "took_s": round(outcome.took_s, 3),
+                "lost": [_key_json(full) for full in outcome.corrupt_keys],
+                "gone": outcome.losses,
+                "silent": outcome.unresponsive,
+            }
+        )
     else:
-        _tell(shell, found, told, bucket)
-        _tell_lost(shell, lost)
-        _tell_gone(shell, gone)
-    return exits.UNHEALTHY if left or lost or gone else exits.OK
+        _print_outcome(shell, ring_survey, len(partition_ids), outcome, bucket)
+        _print_corrupt(shell, outcome.corrupt_keys)
+        _print_losses(shell, outcome.losses)
+    return exits.OK if outcome.ok else exits.UNHEALTHY
 
 
-def _tell(shell: Shell, found: Survey, told: dict[str, Any], bucket: str | None) -> None:
-    equal = told["arcs"] - len(told["differing"]) - len(told["unknown"])
+def _print_outcome(
+    shell: Shell, ring_survey: Survey, partitions: int, outcome: RepairOutcome, bucket: str | None
+) -> None:
+    equal = partitions - len(outcome.differing) - len(outcome.not_compared)
     what = plural(equal, "partition is", "partitions are")
     if bucket is not None:
         what = f"Bucket {escaped(bucket)} is"
-    rows = plural(told["rows_brought"], "row was", "rows were")
+    rows = plural(outcome.rows_transferred, "row was", "rows were")
     shell.print(
-        f"{what} in sync on all replicas; {rows} transferred in {duration_text(told['took_s'])}."
+        f"{what} in sync on all replicas; {rows} transferred in {duration_text(outcome.took_s)}."
     )
-    if differing := told["differing"]:
-        shell.print(show.text(("DIFFERENT", "bold yellow"), f": {_named(found, differing)}."))
-    if unknown := told["unknown"]:
-        subject = plural(len(unknown), "partition has a replica", "partitions have a replica")
-        why = f": {subject} that is not responding ({join_words(found.silent)})."
-        shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
-
-
-def _misses(found: Survey, partition: int) -> bool:
-    """Whether the partition cannot be compared because a replica is not responding."""
-    return any(name in found.silent for name in found.ring.owners[partition])
-
-
-def _await_ready(shell: Shell) -> Survey:
-    """Survey the nodes once they have synced. Data still missing then has no replica."""
-    found = survey(shell.connection)
-
-    def look() -> bool:
-        nonlocal found
-        found = survey(shell.connection)
-        return all(answer["ready"] for answer in found.answers.values())
-
-    _until(READY_S, look)
-    return found
-
-
-def _brought(answers: Answers) -> int:
-    """Count the rows transferred by anti-entropy since startup."""
-    kinds = ("exchange_pulled", "exchange_pushed")
-    return sum(answer["stats"].get(kind, 0) for answer in answers.values() for kind in kinds)
-
-
-def _until(seconds: float, look: Callable[[], bool]) -> bool:
-    """Poll until `look` returns true. Returns False on timeout."""
-    deadline = time.monotonic() + seconds
-    while not look():
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_S)
-    return True
-
-
-def _await_equal(
-    shell: Shell, found: Survey, partition_ids: list[int], progress: ProgressDisplay
-) -> list[int]:
-    """Wait for the partitions to sync, and return those that did not."""
-    left = list(partition_ids)
-    nudged = time.monotonic()
-
-    def look() -> bool:
-        nonlocal left, nudged
-        if time.monotonic() - nudged >= NUDGE_S:
-            nudged = time.monotonic()
-            ask_those(shell.connection, found, reports.EXCHANGE)
-        now = _unequal(_roots(shell, found, left))
-        progress.advance(len(left) - len(now))
-        left = now
-        # Without the owners that do not answer there is nothing to wait for.
-        return all(_misses(found, partition) for partition in left)
-
-    _until(shell.timeout or WAIT_S, look)
-    return left
-
-
-def _read_all(shell: Shell, found: Survey) -> None:
-    """Have every node read all its rows, and wait for that."""
-    total = sum(answer["keys"] for answer in found.answers.values())
-    _tell_nodes(shell, found, {"do": "read"})
-    with shell.progress(None, f"rows read, of about {total:,}") as progress:
-
-        def look() -> bool:
-            answers = ask_those(shell.connection, found, reports.REPAIR)
-            done = sum(answer["scrub"]["read"] for answer in answers.values())
-            progress.advance(max(0, done - before - progress.done))
-            return not any(answer["scrub"]["hurried"] for answer in answers.values())
-
-        before = sum(answer["stats"].get("rows_scrubbed", 0) for answer in found.answers.values())
-        if not _until(shell.timeout or WAIT_S, look):
-            raise Unfinished(
-                "the scrub did not finish in time and continues in the background",
-                hint=f"See {suggest.command('repair status')}",
+    if differing := outcome.differing:
+        shell.print(
+            show.text(
+                ("DIFFERENT", "bold yellow"), f": {_partitions_text(ring_survey, differing)}."
             )
+        )
+    if unknown := outcome.not_compared:
+        subject = plural(len(unknown), "partition has a replica", "partitions have a replica")
+        why = f": {subject} that is not responding ({join_words(ring_survey.silent)})."
+        shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
 
 
 # --- reporting ------------------------------------------------------------------------------------
 
 
-def lost_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
-    """Return the quarantined full keys that no replica has been able to repair."""
-    found = {bytes.fromhex(key) for report in replies.values() for key in report.get("lost", ())}
-    return sorted(found)
-
-
 def _key_json(full: bytes) -> dict[str, Any]:
-
     bucket, key = groups.split(full).bucket, (shown_group(full), shown_key(full))
     return {"bucket": bucket.decode(errors="replace"), **entry_json(*key)}
 
 
-def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
+def _print_corrupt(shell: Shell, lost: list[bytes]) -> None:
     if not lost:
         return
 
@@ -394,22 +280,16 @@ def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
     shell.print(show.text(("CORRUPT", "bold red"), text))
 
 
-def _all_gone(found: Survey) -> dict[str, reports.Loss]:
-    """Node -> keys that are gone with its disk."""
-    gone = {name: gone_keys(answer) for name, answer in found.answers.items()}
-    return {name: gap for name, gap in gone.items() if gap is not None}
-
-
-def _tell_gone(shell: Shell, gone: dict[str, reports.Loss]) -> None:
-    for name, gap in gone.items():
-        text = f": {keys_lost(gap)}, which the disk of {name} has lost. No other node has them"
+def _print_losses(shell: Shell, gone: dict[str, reports.Loss]) -> None:
+    for name, loss in gone.items():
+        text = f": {keys_lost(loss)}, which the disk of {name} has lost. No other node has them"
         shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(ACCEPT)}."))
 
 
-def _accept(shell: Shell, found: Survey) -> int:
+def _accept(shell: Shell, ring_survey: Survey) -> int:
     """Acknowledge permanent data loss, which clears its finding."""
-    gone = _all_gone(found)
-    done = _tell_nodes(shell, found, {"do": "accept"}, gone)
+    gone = permanent_losses(ring_survey)
+    done = send_repair_command(shell.connection, ring_survey, {"do": "accept"}, gone)
     missing = [name for name in gone if name not in done]
     if shell.json:
         shell.emit({"accepted": {name: gone[name] for name in done}, "missing": missing})
@@ -423,24 +303,10 @@ def _accept(shell: Shell, found: Survey) -> int:
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _tell_nodes(
-    shell: Shell, found: Survey, what: dict[str, Any], names: Iterable[str] | None = None
-) -> list[str]:
-    """Send a repair command to `names`, or all responding nodes; return those that confirm."""
-    done = []
-    for name in found.answers if names is None else names:
-        answer = shell.connection.transport.change(
-            found.ring.nodes[name], "repair", what, shell.connection.query_timeout
-        )
-        if answer is not None and answer[0]:
-            done.append(name)
-    return done
-
-
-def _turn(shell: Shell, found: Survey, verb: str) -> int:
+def _pause_or_resume(shell: Shell, ring_survey: Survey, verb: str) -> int:
     """Pause or resume background repair on all nodes."""
-    done = _tell_nodes(shell, found, {"do": verb})
-    missing = [name for name in found.ring.nodes if name not in done]
+    done = send_repair_command(shell.connection, ring_survey, {"do": verb})
+    missing = [name for name in ring_survey.ring.nodes if name not in done]
     if shell.json:
         shell.emit({"nodes": done, "missing": missing, "paused": verb == "pause"})
     else:
@@ -453,33 +319,33 @@ def _turn(shell: Shell, found: Survey, verb: str) -> int:
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _status(shell: Shell, found: Survey) -> int:
-    replies = ask_those(shell.connection, found, reports.REPAIR)
-    lost, gone = lost_keys(replies), _all_gone(found)
+def _status(shell: Shell, ring_survey: Survey) -> int:
+    replies = ask_those(shell.connection, ring_survey, reports.REPAIR)
+    lost, gone = corrupt_keys(replies), permanent_losses(ring_survey)
     if shell.json:
         shell.emit(
             {
                 "nodes": list(replies.values()),
-                "silent": found.silent,
+                "silent": ring_survey.silent,
                 "lost": [_key_json(full) for full in lost],
                 "gone": gone,
             }
         )
         return exits.UNHEALTHY if lost or gone else exits.OK
-    rows = [_row(name, replies.get(name), found) for name in found.ring.nodes]
+    rows = [_row(name, replies.get(name), ring_survey) for name in ring_survey.ring.nodes]
     shell.print(show.table(COLUMNS, rows, spare=("BYTES", "PUSHED", "PULLED", "LAST PASS")))
     shell.print()
     if not lost and not gone:
         shell.print("Every key checked so far has an intact replica.")
-    _tell_lost(shell, lost)
-    _tell_gone(shell, gone)
+    _print_corrupt(shell, lost)
+    _print_losses(shell, gone)
     return exits.UNHEALTHY if lost or gone else exits.OK
 
 
-def _row(name: str, report: reports.Repair | None, found: Survey) -> tuple[Any, ...]:
+def _row(name: str, report: reports.Repair | None, ring_survey: Survey) -> tuple[Any, ...]:
     if report is None:
         return (name, show.text(("no response", "red")), *("–" for _ in COLUMNS[2:]))
-    scrub, keys = report["scrub"], found.answers[name]["keys"]
+    scrub, keys = report["scrub"], ring_survey.answers[name]["keys"]
     state = "paused" if report["paused"] else "scrubbing" if scrub["hurried"] else "on"
     share = f" ({min(100, 100 * scrub['rows'] // keys)} %)" if keys else ""
     return (

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dynamo.admin import suggest
+from dynamo.admin.changes import describe_change
 from dynamo.admin.health.findings import HEALTHY
 from dynamo.admin.health.node_checks import settings
 from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
@@ -23,7 +24,6 @@ from dynamo.admin.survey import (
     survey,
 )
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import words
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import (
     duration_text,
@@ -69,7 +69,7 @@ def status(shell: Shell) -> None:
         shell.print()
     _print_deleted(shell, found)
     if known.staged:
-        staged = "; ".join(map(words, known.staged))
+        staged = "; ".join(map(describe_change, known.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
         shell.print()
     wide_open = [name for name, x in found.answers.items() if x.get("door") == "open"]

@@ -9,20 +9,16 @@ from typing import TYPE_CHECKING
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.backup import BACKUP_S, back_up_nodes
 from dynamo.admin.errors import Refused
-from dynamo.admin.survey import survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.nodes.node import CONFIG
-from dynamo.client.formatting import duration_text, join_words, plural, size_text
+from dynamo.client.formatting import duration_text, plural, size_text
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
-
-# The default timeout per node.
-NODE_S = 600.0
-
 
 OWN_RING = (
     "The node now belongs to a separate ring, which cannot connect to the original ring.",
@@ -48,29 +44,16 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
-    found = survey(shell.connection)
-    nodes = found.ring.nodes
-    if node is not None and node not in nodes:
-        raise Refused(f"there is no member {node!r}; members: {join_words(nodes)}")
-    wanted = [node] if node is not None else list(nodes)
-    into = directory.absolute()
-    notes: list[reports.Backup] = []
-    missing: dict[str, str] = {}
-    with shell.progress(len(wanted), "nodes") as progress:
-        for name in wanted:
-            why = "no response"
-            if name in found.answers:
-                wait_s = shell.timeout or NODE_S
-                note, why = shell.connection.transport.backup(nodes[name], str(into), wait_s)
-                notes += [note] if note else []
-            if why:
-                missing[name] = why
-            progress.advance(1)
-    _tell(shell, into, notes, missing)
+    into, timeout = directory.absolute(), shell.timeout or BACKUP_S
+    with shell.progress_callback() as progress:
+        notes, missing = back_up_nodes(shell.connection, into, node, timeout, progress)
+    _print_backups(shell, into, notes, missing)
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[str, str]) -> None:
+def _print_backups(
+    shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[str, str]
+) -> None:
     if shell.json:
         shell.emit({"directory": str(into), "nodes": notes, "missing": missing})
         return
@@ -88,8 +71,8 @@ def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[s
         shell.print(show.table(("NODE", ">KEYS", ">SIZE", ">TOOK", "WRITTEN TO"), rows))
         shell.print()
     if missing:
-        whys = [((name, "yellow"), why) for name, why in missing.items()]
-        shell.print(show.notes(whys))
+        errors = [((name, "yellow"), why) for name, why in missing.items()]
+        shell.print(show.notes(errors))
         rest = (
             ": data stored only on these nodes is missing from the backup. Fix the errors above, "
             "then rerun the command with --node."

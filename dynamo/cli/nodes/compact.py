@@ -4,27 +4,30 @@ from __future__ import annotations
 
 import time
 
-from dynamo.admin.errors import Refused
+from dynamo.admin.changes import check_member
+from dynamo.admin.compaction import compact_node
+from dynamo.admin.progress import ProgressReport
+from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import DynamoError
-from dynamo.client.formatting import duration_text, join_words, size_text
-from dynamo.core.base import reports
+from dynamo.client.formatting import duration_text, size_text
 from dynamo.net.addresses import Address
 
-POLL_S, SAY_EVERY_S = 0.2, 5.0
-ATTEMPTS = 3
+SAY_EVERY_S = 5.0
 
 
 def compact(shell: Shell, names: tuple[str, ...]) -> int:
     """Compact the named nodes, or all of them, and return the exit code."""
     nodes = shell.connection.nodes()
-    if unknown := [name for name in names if name not in nodes]:
-        raise Refused(f"there is no member {unknown[0]!r}; members: {join_words(nodes)}")
+    for name in names:
+        check_member(nodes, name)
     compacted, failed = {}, {}
     for name in names or nodes:
         try:
             before, after = _compact(shell, name, nodes[name])
+        except Denied:
+            raise
         except DynamoError as error:
             failed[name] = str(error)
             shell.say(f"{name}: compaction failed: {error}")
@@ -42,29 +45,12 @@ def compact(shell: Shell, names: tuple[str, ...]) -> int:
 
 
 def _compact(shell: Shell, name: str, address: Address) -> tuple[int | None, int | None]:
-    """Compact one node, and return its size on disk before and after."""
+    began = reported_at = time.monotonic()
 
-    def ask(query: reports.Query[reports.Compaction]) -> reports.Compaction:
-        for _ in range(ATTEMPTS):
-            answers = shell.connection.transport.status(
-                {name: address}, query, shell.connection.query_timeout
-            )
-            if answers.get(name):
-                return answers[name]
-            if answers:
-                raise DynamoError("the node runs a version before 0.4.0")
-        raise DynamoError("the node is not responding")
-
-    first = state = ask(reports.COMPACT)
-    began = said = time.monotonic()
-    while state["running"]:
-        time.sleep(POLL_S)
-        state = ask(reports.COMPACTION)
-        if (now := time.monotonic()) - said >= SAY_EVERY_S:
-            said, size = now, size_text(state["disk_bytes"] or 0)
+    def show_progress(report: ProgressReport) -> None:
+        nonlocal reported_at
+        if (now := time.monotonic()) - reported_at >= SAY_EVERY_S:
+            reported_at, size = now, size_text(report.done)
             shell.say(f"  {name}: compacting for {duration_text(now - began)}, {size} on disk")
-    if first["running"] and state["finished"] <= first["finished"]:
-        raise DynamoError("the node restarted")
-    if state["error"]:
-        raise DynamoError(state["error"])
-    return first["disk_bytes"], state["disk_bytes"]
+
+    return compact_node(shell.connection, name, address, show_progress)

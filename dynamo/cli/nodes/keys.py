@@ -7,14 +7,13 @@ from typing import Any
 
 import click
 
+from dynamo.admin.access_keys import list_access_keys, register_key, require_key, revoke_key
+from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import change, contact
 from dynamo.cli.common.shared import Shell, command, group
-from dynamo.client.drivers.sockets import read_key
 from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
-from dynamo.net.key_files import ClientKey
 
 NAME = click.argument("name", metavar="NAME")
 OUT = click.option(
@@ -53,11 +52,11 @@ def init(shell: Shell, directory: Path) -> None:
     """
     from dynamo.cli.nodes.initial_keys import shared_secrets
 
-    made = [str(file) for file in shared_secrets(directory)]
+    files = [str(file) for file in shared_secrets(directory)]
     if shell.json:
-        shell.emit({"files": made})
-    elif made:
-        shell.print(f"Wrote {join_words(made)}.")
+        shell.emit({"files": files})
+    elif files:
+        shell.print(f"Wrote {join_words(files)}.")
         shell.print("Mount them at /run/secrets on every node. admin.key grants full access.")
     else:
         shell.print(f"{directory} already has the secrets: nothing was changed.")
@@ -91,7 +90,7 @@ def new(shell: Shell, name: str, allow: tuple[str, ...], out: Path | None) -> No
     another.
     """
     grants = [grant for text in allow for grant in _grants(text)]
-    _give(shell, name, out, {"do": "new", "allow": grants})
+    _create_key(shell, name, out, grants)
 
 
 def _grants(text: str) -> list[list[str]]:
@@ -101,38 +100,27 @@ def _grants(text: str) -> list[list[str]]:
     return [[role.strip(), bucket, prefix] for role in roles.split(",")]
 
 
-def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> None:
+def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str]] | None) -> None:
     """Save a new key before registering it, so that no registered key lacks a file."""
     from dynamo.server.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
-    server = _own(shell).server
-    at = contact(shell)
+    server = require_key(shell.connection).server
+    contact = choose_contact(shell.connection)
     pair = new_pair()
     write_key(path, name, pair, server)
     try:
-        told = change(shell, at, reports.CHANGE_KEY, {"name": name, "public": pair.public, **body})
+        access_key = register_key(shell.connection, contact, name, pair.public, grants)
     except Refused:
         path.unlink()
         raise
     if shell.json:
-        shell.emit({"file": str(path), **told})
+        shell.emit({"file": str(path), **access_key})
         return
-    if any(role == "node" for role, *_ in told["allow"]):
+    if any(role == "node" for role, *_ in access_key["allow"]):
         shell.print(f"Wrote {path}. Replace node.key_file with it, and restart one node at a time.")
         return
     shell.print(f"Wrote {path}. Share it only with {name}, and set DYNAMO_KEY to its path there.")
-
-
-def _own(shell: Shell) -> ClientKey:
-    key = read_key(shell.connection.options().key)
-    if key is None:
-        raise Refused(
-            "managing access keys requires an admin key: set DYNAMO_KEY to its file, or add "
-            "?key=FILE to the URL. A ring created with authentication has an admin.key",
-            then="dynamo config init DIR --secure",
-        )
-    return key
 
 
 @command(examples="dynamo keys admit ring/n4.key")
@@ -146,10 +134,10 @@ def admit(shell: Shell, file: Path) -> None:
     from dynamo.server.keyring import read_key as read_node_key
 
     name, pair = read_node_key(file)
-    body = {"name": name, "public": pair.public, "do": "new", "allow": [["node", "", ""]]}
-    told = change(shell, contact(shell), reports.CHANGE_KEY, body)
+    contact = choose_contact(shell.connection)
+    access_key = register_key(shell.connection, contact, name, pair.public, [["node", "", ""]])
     if shell.json:
-        shell.emit(told)
+        shell.emit(access_key)
     else:
         shell.print(f"{escaped(name)} is now authorized to connect to the ring.")
 
@@ -160,22 +148,18 @@ def admit(shell: Shell, file: Path) -> None:
 @command(examples="dynamo keys list")
 def list_(shell: Shell) -> None:
     """List access keys and their permissions, including revoked keys."""
-    at = contact(shell)
-    found = shell.connection.transport.status(
-        {at.name: at.address}, reports.ACCESS_KEYS, shell.connection.query_timeout
-    ).get(at.name)
-    held = found["keys"] if found else []
+    access_keys = list_access_keys(shell.connection)
     if shell.json:
-        shell.emit({"keys": held})
+        shell.emit({"keys": access_keys})
         return
-    if not held:
+    if not access_keys:
         shell.print("No access keys: any client that can reach a node has full access.")
         return
-    rows = [(escaped(x["name"]), _standing(x), _allowed(x["allow"])) for x in held]
+    rows = [(escaped(x["name"]), _key_state(x), _grants_text(x["allow"])) for x in access_keys]
     shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
 
 
-def _standing(key: reports.AccessKey) -> Any:
+def _key_state(key: reports.AccessKey) -> Any:
     if not key["publics"]:
         return show.text(("revoked", "red"))
     if len(key["publics"]) > 1:
@@ -183,7 +167,7 @@ def _standing(key: reports.AccessKey) -> Any:
     return "one"
 
 
-def _allowed(allow: list[list[str]]) -> str:
+def _grants_text(allow: list[list[str]]) -> str:
     """Format grants in --allow syntax, such as "read, write:carts:2026-"."""
     return ", ".join(escaped(":".join(part for part in grant if part)) for grant in allow)
 
@@ -210,7 +194,7 @@ def rotate(shell: Shell, name: str, out: Path | None) -> None:
     Both keys are valid until `revoke --old`, so you can deploy the new one without downtime. A node
     loads its new key from node.key_file when it restarts.
     """
-    _give(shell, name, out or Path(f"{name}.new.key"), {"do": "rotate"})
+    _create_key(shell, name, out or Path(f"{name}.new.key"), None)
 
 
 @command(
@@ -227,12 +211,9 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
     A node removed from the ring keeps its key so that it can hand off data that only it holds. Use
     this command to revoke that access too.
     """
-    at = contact(shell)
-    told = change(
-        shell, at, reports.CHANGE_KEY, {"name": name, "do": "revoke old" if old else "revoke"}
-    )
+    access_key = revoke_key(shell.connection, name, old)
     if shell.json:
-        shell.emit(told)
+        shell.emit(access_key)
     else:
         what = "The old key" if old else "The key"
         shell.print(f"{what} of {escaped(name)} has been revoked.")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from dynamo.admin.changes import check_member
 from dynamo.admin.errors import Refused
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 
 
@@ -26,17 +26,16 @@ def metrics(shell: Shell, node: str | None) -> None:
     nodes = shell.connection.seeds()
     if node is not None:
         members = shell.connection.nodes()
-        if node not in members:
-            raise Refused(f"there is no member {node!r}; members: {join_words(members)}")
+        check_member(members, node)
         nodes = {node: members[node]}
-    answers = shell.connection.transport.status(
+    replies = shell.connection.transport.status(
         nodes, reports.METRICS, shell.connection.query_timeout, enough=1
     )
-    if not answers:
+    if not replies:
         raise shell.connection.unreachable(nodes)
-    report = next(iter(answers.values()))
+    report = next(iter(replies.values()))
     if "metrics" not in report:
-        raise Refused(f"{next(iter(answers))} runs an older version that does not report metrics")
+        raise Refused(f"{next(iter(replies))} runs an older version that does not report metrics")
     if shell.json:
         shell.emit(report)
         return

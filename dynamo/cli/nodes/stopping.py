@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dynamo.admin import suggest
+from dynamo.admin.drain import refuse_if_needed
 from dynamo.admin.errors import Refused, Unfinished
-from dynamo.admin.survey import Survey, survey
+from dynamo.admin.survey import survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
-from dynamo.client.formatting import duration_text, join_words
+from dynamo.client.formatting import duration_text
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -39,7 +39,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     settings = load(config, os.environ, make=False, insecure=True)
     pid = process_of(settings)
     if pid is None:
-        _tell(shell, settings.name, None)
+        _print_result(shell, settings.name, None)
         return exits.OK
     if not pid:
         raise Refused(
@@ -54,11 +54,11 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         os.kill(pid, signal.SIGTERM)
         os.kill(pid, signal.SIGCONT)  # a paused process cannot handle SIGTERM
     _await_end(shell, settings.name, pid, shell.timeout or WAIT_S)
-    _tell(shell, settings.name, pid, time.monotonic() - began)
+    _print_result(shell, settings.name, pid, time.monotonic() - began)
     return exits.OK
 
 
-def _tell(shell: Shell, name: str, pid: int | None, took_s: float = 0.0) -> None:
+def _print_result(shell: Shell, name: str, pid: int | None, took_s: float = 0.0) -> None:
     if shell.json:
         shell.emit({"node": name, "pid": pid, "was_running": pid is not None})
     elif pid is None:
@@ -87,36 +87,11 @@ def _check(shell: Shell, settings: Settings) -> None:
         seeds = dict.fromkeys([str(settings.client), *listed])
         shell.connection.url = f"dynamo://{','.join(seeds)}"
     try:
-        found = survey(shell.connection)
+        ring_survey = survey(shell.connection)
     except ConnectionError:
         return
-    if len(found.ring.nodes) > 1 and settings.name in found.answers:
-        refuse_if_needed(found, settings.name)
-
-
-def refuse_if_needed(found: Survey, name: str) -> None:
-    """Raise Refused if a partition would fall below W live replicas without `name`."""
-    before = set(found.partitions_below(found.w))
-    fallen = [
-        partition
-        for partition in found.partitions_below(found.w, without=[name])
-        if partition not in before
-    ]
-    if not fallen:
-        return
-    part = 100 * len(fallen) / len(found.ring.owners)
-    away = [other for other in found.away if other != name]
-    because = (
-        f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
-        if away
-        else ""
-    )
-    raise Refused(
-        f"stopping {name} now would leave {part:.0f} % of the keys with fewer than W={found.w} "
-        f"live replicas{because}",
-        hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
-        "with --force",
-    )
+    if len(ring_survey.ring.nodes) > 1 and settings.name in ring_survey.answers:
+        refuse_if_needed(ring_survey, settings.name)
 
 
 # --- the process ----------------------------------------------------------------------------------
@@ -137,11 +112,11 @@ def lock_holder(file: Path) -> int | None:
     """The process that holds the lock on `file`. Asking takes no lock."""
     try:
         with open(file, "rb+") as opened:
-            asked = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            answer = fcntl.fcntl(opened, fcntl.F_GETLK, asked)
+            request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+            reply = fcntl.fcntl(opened, fcntl.F_GETLK, request)
     except OSError:
         return None
-    kind, _, _, _, pid = struct.unpack(_FLOCK, answer)
+    kind, _, _, _, pid = struct.unpack(_FLOCK, reply)
     return pid if kind != fcntl.F_UNLCK else None  # 0: a process that cannot be seen from here
 
 
@@ -186,7 +161,7 @@ def _ended(pid: int) -> bool:
 
 
 def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
-    began = said = time.monotonic()
+    began = reported_at = time.monotonic()
     while not _ended(pid):
         now = time.monotonic()
         if now - began > seconds:
@@ -195,7 +170,7 @@ def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
                 hint=f"Wait longer with --timeout, or run kill -9 {pid}: acknowledged writes keep "
                 "their configured durability",
             )
-        if now - said > SAY_EVERY_S:
-            said = now
+        if now - reported_at > SAY_EVERY_S:
+            reported_at = now
             shell.say(f"  still stopping, {duration_text(now - began)}")
         time.sleep(POLL_S)

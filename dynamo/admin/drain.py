@@ -1,0 +1,90 @@
+"""Prepares a node for a shutdown: drains it, and checks that the ring can do without it."""
+
+from __future__ import annotations
+
+import time
+
+from dynamo.admin import suggest
+from dynamo.admin.changes import ContactNode, check_member, send_change
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
+from dynamo.admin.survey import Survey, survey
+from dynamo.client.formatting import duration_text, join_words
+from dynamo.core.base import reports
+
+DRAIN_S, POLL_S = 60.0, 0.1
+
+
+def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, int]:
+    """Return a member and its number of pending hints. Raises Refused if it does not respond."""
+    ring_survey = survey(connection)
+    check_member(ring_survey.ring.nodes, name)
+    if name not in ring_survey.answers:
+        raise Refused(
+            f"{name} is not responding, so it cannot be drained", then=suggest.command("status")
+        )
+    hints = sum(ring_survey.answers[name]["hints"].values())
+    return ContactNode(name, ring_survey.ring.nodes[name]), hints
+
+
+def set_draining(connection: AdminConnection, node: ContactNode, draining: bool) -> None:
+    """Make a node refuse client requests, or accept them again."""
+    body = {"node": node.name} if draining else {"node": node.name, "off": True}
+    send_change(connection, node, reports.DRAIN, body)
+
+
+def await_hint_delivery(
+    connection: AdminConnection, node: ContactNode, timeout: float, progress: ProgressCallback
+) -> dict[str, int]:
+    """Wait until a node's only hints are for nodes that are down, and return their counts."""
+    began, total = time.monotonic(), 0
+
+    def final_status() -> reports.Status | None:
+        nonlocal total
+        status = connection.transport.status(
+            {node.name: node.address}, reports.STATUS, connection.query_timeout
+        ).get(node.name)
+        if status is None:
+            return None
+        hints, peers = status["hints"], status["peers"]
+        if not any(count and peers.get(target) != "down" for target, count in hints.items()):
+            return status
+        pending = sum(hints.values())
+        total = max(total, pending)
+        progress(ProgressReport("hints delivered", total - pending, total))
+        return None
+
+    status = wait_until(final_status, timeout, POLL_S)
+    if status is None:
+        raise Unfinished(
+            f"{node.name} accepts no requests, but still has pending hints after "
+            f"{duration_text(time.monotonic() - began)}",
+            hint=f"Delivery continues in the background: see {suggest.command('hints')}",
+        )
+    return {target: count for target, count in status["hints"].items() if count}
+
+
+def refuse_if_needed(ring_survey: Survey, name: str) -> None:
+    """Raise Refused if a partition would fall below W live replicas without `name`."""
+    before = set(ring_survey.partitions_below(ring_survey.w))
+    affected = [
+        partition
+        for partition in ring_survey.partitions_below(ring_survey.w, without=[name])
+        if partition not in before
+    ]
+    if not affected:
+        return
+    part = 100 * len(affected) / len(ring_survey.ring.owners)
+    away = [other for other in ring_survey.away if other != name]
+    because = (
+        f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
+        if away
+        else ""
+    )
+    raise Refused(
+        f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
+        f"W={ring_survey.w} live replicas{because}",
+        hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
+        "with --force",
+    )

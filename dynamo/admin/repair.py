@@ -1,0 +1,226 @@
+"""Triggers and controls anti-entropy and scrubbing, and compares the replicas of partitions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from dynamo.admin import suggest
+from dynamo.admin.changes import check_member
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
+from dynamo.admin.survey import Survey, ask_those, gone_keys, survey
+from dynamo.core.base import reports
+
+REPAIR_S = 600.0  # the default timeout of the scrub, and of the sync
+POLL_S, RETRIGGER_S = 0.2, 1.0
+READY_S = 10.0
+CONFIRM_S = 0.3  # shorter differences are writes in flight
+EMPTY_ROOT = "0" * 16
+
+Roots = dict[int, list[str | None]]  # partition -> each replica's Merkle root, or None
+
+
+class RepairOutcome(NamedTuple):
+    """The state of the selected partitions after a repair."""
+
+    differing: list[int]
+    not_compared: list[int]  # because a replica is not responding
+    rows_transferred: int
+    took_s: float
+    corrupt_keys: list[bytes]
+    losses: dict[str, reports.Loss]
+    unresponsive: list[str]
+
+    @property
+    def ok(self) -> bool:
+        return not (self.differing or self.not_compared or self.corrupt_keys or self.losses)
+
+
+def select_partitions(
+    ring_survey: Survey, partition_ids: range | None, node: str | None
+) -> list[int]:
+    """Return the partitions in a range that `node` replicates. None stands for any."""
+    owners = ring_survey.ring.owners
+    if node is not None:
+        check_member(ring_survey.ring.nodes, node)
+    if partition_ids is not None and partition_ids[-1] >= len(owners):
+        raise Refused(
+            f"there is no partition {partition_ids[-1]}: "
+            f"this ring has partitions 0..{len(owners) - 1}"
+        )
+    return [
+        partition
+        for partition in partition_ids or range(len(owners))
+        if node is None or node in owners[partition]
+    ]
+
+
+def send_repair_command(
+    connection: AdminConnection,
+    ring_survey: Survey,
+    command: dict[str, Any],
+    names: Iterable[str] | None = None,
+) -> list[str]:
+    """Send a repair command to `names`, or all responding nodes; return those that confirm."""
+    confirmed = []
+    for name in ring_survey.answers if names is None else names:
+        address = ring_survey.ring.nodes[name]
+        response = connection.transport.change(address, "repair", command, connection.query_timeout)
+        if response is not None and response[0]:
+            confirmed.append(name)
+    return confirmed
+
+
+def corrupt_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
+    """Return the quarantined full keys that no replica has been able to repair."""
+    keys = {bytes.fromhex(key) for report in replies.values() for key in report.get("lost", ())}
+    return sorted(keys)
+
+
+def permanent_losses(ring_survey: Survey) -> dict[str, reports.Loss]:
+    """Return the keys that each node's disk has lost and that no other node has."""
+    losses = {name: gone_keys(status) for name, status in ring_survey.answers.items()}
+    return {name: loss for name, loss in losses.items() if loss is not None}
+
+
+# --- comparing replicas ---------------------------------------------------------------------------
+
+
+def differing_partitions(
+    connection: AdminConnection, ring_survey: Survey, partition_ids: list[int]
+) -> list[int]:
+    """Return the partitions whose replicas differ in two successive comparisons."""
+    differing = _unequal(_merkle_roots(connection, ring_survey, partition_ids))
+    if differing:
+        time.sleep(CONFIRM_S)
+        differing = _unequal(_merkle_roots(connection, ring_survey, differing))
+    return differing
+
+
+def _merkle_roots(
+    connection: AdminConnection, ring_survey: Survey, partition_ids: list[int]
+) -> Roots:
+    replies = ask_those(connection, ring_survey, reports.ROOTS)
+
+    def root(name: str, partition: int) -> str | None:
+        reply = replies.get(name)
+        if reply is None or partition in reply["unknown"]:
+            return None
+        return str(reply["roots"].get(str(partition), EMPTY_ROOT))
+
+    return {
+        partition: [root(name, partition) for name in ring_survey.ring.owners[partition]]
+        for partition in partition_ids
+    }
+
+
+def _unequal(roots: Roots) -> list[int]:
+    return [
+        partition for partition, hashes in roots.items() if None in hashes or len(set(hashes)) > 1
+    ]
+
+
+def _has_unresponsive_replica(ring_survey: Survey, partition: int) -> bool:
+    return any(name not in ring_survey.answers for name in ring_survey.ring.owners[partition])
+
+
+# --- repairing ------------------------------------------------------------------------------------
+
+
+def run_repair(
+    connection: AdminConnection,
+    ring_survey: Survey,
+    partition_ids: list[int],
+    *,
+    bucket: str | None = None,
+    scrub: bool,
+    timeout: float,
+    progress: ProgressCallback,
+) -> RepairOutcome:
+    """Start anti-entropy, and wait for the partitions to sync, or else for one bucket."""
+    began = time.monotonic()
+    if scrub:  # first, so that anti-entropy repairs what it finds
+        _scrub(connection, ring_survey, timeout, progress)
+    ask_those(connection, ring_survey, reports.EXCHANGE)
+    unsynced: list[int] = []
+    if bucket is not None:
+        connection.client(timeout=None).wait_converged(timeout, bucket=bucket)
+    else:
+        unsynced = _await_sync(connection, ring_survey, partition_ids, timeout, progress)
+    after = _await_ready(connection)
+    return RepairOutcome(
+        differing=[x for x in unsynced if not _has_unresponsive_replica(ring_survey, x)],
+        not_compared=[x for x in unsynced if _has_unresponsive_replica(ring_survey, x)],
+        rows_transferred=max(0, _rows_transferred(after) - _rows_transferred(ring_survey)),
+        corrupt_keys=corrupt_keys(ask_those(connection, after, reports.REPAIR)),
+        losses=permanent_losses(after),
+        unresponsive=after.silent,
+        took_s=time.monotonic() - began,
+    )
+
+
+def _scrub(
+    connection: AdminConnection, ring_survey: Survey, timeout: float, progress: ProgressCallback
+) -> None:
+    """Have every node read all its rows, and wait for that."""
+    statuses = ring_survey.answers.values()
+    step = f"rows read, of about {sum(status['keys'] for status in statuses):,}"
+    before = sum(status["stats"].get("rows_scrubbed", 0) for status in statuses)
+    done = 0
+
+    def is_finished() -> bool:
+        nonlocal done
+        scrubs = [x["scrub"] for x in ask_those(connection, ring_survey, reports.REPAIR).values()]
+        done = max(done, sum(scrub["read"] for scrub in scrubs) - before)
+        progress(ProgressReport(step, done, None))
+        return not any(scrub["hurried"] for scrub in scrubs)
+
+    send_repair_command(connection, ring_survey, {"do": "read"})
+    if not wait_until(is_finished, timeout, POLL_S):
+        raise Unfinished(
+            "the scrub did not finish in time and continues in the background",
+            hint=f"See {suggest.command('repair status')}",
+        )
+
+
+def _await_sync(
+    connection: AdminConnection,
+    ring_survey: Survey,
+    partition_ids: list[int],
+    timeout: float,
+    progress: ProgressCallback,
+) -> list[int]:
+    """Wait for the partitions to sync, and return those that did not."""
+    unsynced, total = partition_ids, len(partition_ids)
+    triggered_at = time.monotonic()
+
+    def is_finished() -> bool:
+        nonlocal unsynced, triggered_at
+        if time.monotonic() - triggered_at >= RETRIGGER_S:
+            triggered_at = time.monotonic()
+            ask_those(connection, ring_survey, reports.EXCHANGE)
+        unsynced = _unequal(_merkle_roots(connection, ring_survey, unsynced))
+        progress(ProgressReport("partitions", total - len(unsynced), total))
+        return all(_has_unresponsive_replica(ring_survey, partition) for partition in unsynced)
+
+    wait_until(is_finished, timeout, POLL_S)
+    return unsynced
+
+
+def _await_ready(connection: AdminConnection) -> Survey:
+    """Survey the nodes once they have synced. Data still missing then has no replica."""
+
+    def survey_if_ready() -> Survey | None:
+        latest = survey(connection)
+        return latest if all(status["ready"] for status in latest.answers.values()) else None
+
+    return wait_until(survey_if_ready, READY_S, POLL_S) or survey(connection)
+
+
+def _rows_transferred(ring_survey: Survey) -> int:
+    """Count the rows transferred by anti-entropy since the nodes started."""
+    stats = [status["stats"] for status in ring_survey.answers.values()]
+    return sum(x.get("exchange_pulled", 0) + x.get("exchange_pushed", 0) for x in stats)
