@@ -64,12 +64,12 @@ class _ApiCall:
 
 @contextmanager
 def targeting(url: str | None, key_file: str | None) -> Iterator[None]:
-    """Suggest commands for this ring and access key, unless a command is running."""
+    """Suggest commands for this ring and access key."""
     if url and key_file:
         address, _, query = url.partition("?")
         others = [option for option in query.split("&") if option and not option.startswith("key=")]
         url = f"{address}?{'&'.join([*others, f'key={quote(os.fsencode(key_file))}'])}"
-    token = running.set(running.get() or _ApiCall(url))
+    token = running.set(_ApiCall(url))
     try:
         yield
     finally:
@@ -133,6 +133,13 @@ def in_error(text: str) -> str:
     Quoted text, such as a key, is left as it is.
     """
     return _QUOTED.sub(lambda x: f"`{command(x['command'])}`" if x["command"] else x[0], text)
+
+
+def error_message(error: Exception) -> str:
+    """Return a readable message for an error, with connection options in its commands."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return in_error(str(error))
 
 
 def _url(current: Invocation, other: object) -> str | None:

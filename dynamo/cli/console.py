@@ -43,6 +43,8 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
     access token. Requires the web extra.
     """
     web.require("dynamo console")
+    from dynamo.admin.client import AdminClient
+    from dynamo.admin.connection import AdminConnection
     from dynamo.client.options import DEFAULT_URL
     from dynamo.console.app import serve_console
     from dynamo.console.monitor import INTERVAL_S, INTERVAL_S_MIN, Monitor
@@ -52,9 +54,9 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
         raise click.UsageError("--interval must be from 1s to 1m")
     with listen(LOOPBACK, port or 0) as listener:
         shell.connection.ring()  # may discover a local ring and set its URL
-        # A silent shell with a fixed URL, so that an outage starts no search for another ring.
+        # A fixed URL, so that an outage starts no search for another ring.
         url = shell.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
-        monitor = Monitor(Shell(True, url, shell.timeout), interval or INTERVAL_S)
+        monitor = Monitor(AdminClient(AdminConnection(url, shell.timeout)), interval or INTERVAL_S)
         with monitor, serve_console(monitor, listener) as link:
             announce_and_wait(shell, link)
 

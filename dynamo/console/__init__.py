@@ -9,6 +9,6 @@
     keys        key listings and the key inspector
     static      the page: plain HTML, CSS and JavaScript modules; start with `main.js`
 
-The console reuses the queries and checks of `dynamo.cli`, and never reads or writes through a
+The console reuses the queries and checks of `dynamo.admin`, and never reads or writes through a
 coordinator. It therefore triggers no read repair.
 """

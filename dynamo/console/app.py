@@ -19,10 +19,14 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
-from dynamo.admin import suggest
-from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Shell
-from dynamo.client.errors import AccessDenied, DynamoError
+from dynamo.admin.connection import AdminConnection
+from dynamo.client.errors import (
+    AccessDenied,
+    ConfigurationError,
+    DynamoError,
+    KeyInvalid,
+    WrongType,
+)
 from dynamo.client.formatting import join_words
 from dynamo.console import keys
 from dynamo.console.buckets import Buckets
@@ -67,8 +71,8 @@ def serve_console(monitor: Monitor, listener: socket, demo: Demo | None = None) 
 
 
 def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
-    shell = monitor.shell
-    default_bucket = shell.connection.options().bucket
+    connection = monitor.connection
+    default_bucket = connection.options().bucket
 
     def state(request: Request) -> object:
         more = {"demo": demo.state() if demo else None, "bucket": default_bucket}
@@ -83,14 +87,14 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     def listing(request: Request) -> object:
         query = request.query_params
         bucket, prefix = query.get("bucket") or default_bucket, query.get("prefix", "")
-        return keys.list_keys(shell, monitor.survey, bucket, prefix, query.get("after", ""))
+        return keys.list_keys(connection, monitor.survey, bucket, prefix, query.get("after", ""))
 
     def key(request: Request) -> object:
         query = request.query_params
         bucket, group = query.get("bucket") or default_bucket, query.get("group", "")
-        return keys.inspect(shell, monitor.survey, bucket, group, query.get("key", ""))
+        return keys.inspect(connection, monitor.survey, bucket, group, query.get("key", ""))
 
-    api, buckets = partial(_api, shell, token), Buckets(shell)
+    api, buckets = partial(_api, connection, token), Buckets(connection)
     routes = [
         api("state", state),
         api("history", history),
@@ -105,7 +109,11 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
 
 
 def _api(
-    shell: Shell, token: str, path: str, handler: Callable[[Request], object], method: str = "GET"
+    connection: AdminConnection,
+    token: str,
+    path: str,
+    handler: Callable[[Request], object],
+    method: str = "GET",
 ) -> Route:
     """Return an authenticated route. Its handler runs on Starlette's thread pool and may block."""
 
@@ -113,13 +121,13 @@ def _api(
         if not secrets.compare_digest(bearer_token(request), token.encode()):
             message = "the access token is missing or invalid: open the link shown in the terminal"
             raise HttpError(401, message, headers={"WWW-Authenticate": "Bearer"})
-        suggest.running.set(shell)
         try:
-            return json_response(handler(request))
+            with connection.suggestions():
+                return json_response(handler(request))
         except AccessDenied as error:
             raise HttpError(403, str(error), error="Denied") from error
         except DynamoError as error:
-            status = 400 if exits.of_error(error) == exits.USAGE else 503
+            status = 400 if isinstance(error, ConfigurationError | KeyInvalid | WrongType) else 503
             raise HttpError(status, str(error), error=type(error).__name__) from error
 
     return Route(f"/api/{path}", endpoint, methods=[method])

@@ -5,10 +5,11 @@ from __future__ import annotations
 import threading
 import time
 
+from dynamo.admin.buckets import describe_properties
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.suggest import error_message
 from dynamo.admin.survey import Survey
 from dynamo.admin.usage import bucket_usage
-from dynamo.cli.bulk.buckets import words
-from dynamo.cli.common.shared import Shell, sentence
 from dynamo.client.formatting import size_text
 from dynamo.core.base import reports
 
@@ -20,8 +21,8 @@ BUCKETS_MAX = 1_000
 class Buckets:
     """Caches the last count, and runs at most one count at a time."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+    def __init__(self, connection: AdminConnection) -> None:
+        self._connection = connection
         self._counting = threading.Lock()
         self._usage: dict[bytes, reports.BucketUsage] | None = None
         self._counted_s = 0.0
@@ -33,11 +34,11 @@ class Buckets:
         due = small and time.time() - self._counted_s > AUTO_COUNT_S
         if (count or due) and self._counting.acquire(blocking=False):
             threading.Thread(target=self._count, name="count", daemon=True).start()
-        replies = self._shell.connection.transport.status(
-            found.ring.nodes, reports.BUCKETS, self._shell.connection.query_timeout, 1
+        replies = self._connection.transport.status(
+            found.ring.nodes, reports.BUCKETS, self._connection.query_timeout, 1
         )
         properties = {
-            bytes.fromhex(bucket["bucket"]): words(bucket)
+            bytes.fromhex(bucket["bucket"]): describe_properties(bucket)
             for reply in replies.values()
             for bucket in reply.get("buckets", ())
         }
@@ -62,9 +63,9 @@ class Buckets:
 
     def _count(self) -> None:
         try:
-            self._usage, self._error = bucket_usage(self._shell.connection), ""
+            self._usage, self._error = bucket_usage(self._connection), ""
         except Exception as error:
-            self._usage, self._error = None, sentence(error)
+            self._usage, self._error = None, error_message(error)
         finally:
             self._counted_s = time.time()
             self._counting.release()

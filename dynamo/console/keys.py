@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import time
 
-from dynamo.admin import key_view
+from dynamo.admin import explain, key_view
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.key_view import Holding, KeyView, Value
+from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
-from dynamo.cli.common.shared import Shell
-from dynamo.cli.monitor.ring import full_key
-from dynamo.cli.values import explain
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.answers import answered
@@ -32,10 +31,10 @@ PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
 SEARCH_S = 3.0
 
 
-def _full_key(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> bytes:
+def _full_key(found: Survey, bucket: str, group: str, key: str) -> bytes:
     """Encode a key and an optional group, which are in the syntax of the command line."""
     try:
-        full = full_key(shell, parse_key(group or key), bucket)
+        full = encode_key(bucket, parse_key(group or key))
         if group:
             name, _, raw = groups.split(full)
             if len(raw) > groups.GROUP_BYTES_MAX:
@@ -61,7 +60,7 @@ def _entry(full: bytes) -> dict[str, str]:
 
 
 def list_keys(
-    shell: Shell, found: Survey, bucket: str, prefix: str, after: str
+    connection: AdminConnection, found: Survey, bucket: str, prefix: str, after: str
 ) -> dict[str, object]:
     """List the next keys for which any responding replica has a value.
 
@@ -69,18 +68,18 @@ def list_keys(
     is about to inspect. It also returns in time when few keys match. Pages may overlap.
     """
     head = ring.full_key(bucket_name("bucket", bucket).encode(), b"")
-    match = _full_key(shell, found, bucket, "", prefix) if prefix else head
+    match = _full_key(found, bucket, "", prefix) if prefix else head
     partition, start = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = found.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()
     skipped, window = 0, 1
     seeds = ",".join(str(found.ring.nodes[name]) for name in found.answers)
-    with connect(f"dynamo://{seeds}", key=shell.connection.options().key) as client:
+    with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
         while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
             starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
                 partition: start
             }
-            for pages in _pages(Raw(client), found, match, starts, shell.connection.query_timeout):
+            for pages in _pages(Raw(client), found, match, starts, connection.query_timeout):
                 skipped += not pages
                 keys.update(key for page in pages for key in page.keys)
                 start = min((page.upto for page in pages if page.upto), default=b"")
@@ -130,10 +129,12 @@ def _pages(
     return list(pages.values())
 
 
-def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> dict[str, object]:
+def inspect(
+    connection: AdminConnection, found: Survey, bucket: str, group: str, key: str
+) -> dict[str, object]:
     """Return what `dynamo explain` shows."""
-    full = _full_key(shell, found, bucket, group, key)
-    view = explain.inspect(shell, found, full)
+    full = _full_key(found, bucket, group, key)
+    view = explain.inspect(connection, found, full)
     replicas = [holding for holding in view.holdings if holding.is_owner]
     return {
         "label": _entry(full)["label"],

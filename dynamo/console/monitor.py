@@ -6,14 +6,13 @@ import logging
 import threading
 import time
 from collections.abc import Iterable
-from contextvars import copy_context
 from typing import Self
 
-from dynamo.admin import suggest
+from dynamo.admin.client import AdminClient
+from dynamo.admin.health.collect import collect_all
+from dynamo.admin.suggest import error_message
 from dynamo.admin.survey import Survey
-from dynamo.cli.common.shared import Shell, sentence
-from dynamo.cli.group import foreseen
-from dynamo.cli.monitor.doctor import all_facts
+from dynamo.client.errors import DynamoError
 from dynamo.console.history import History
 from dynamo.console.snapshot import problems, snapshot
 from dynamo.console.timeline import Event, Timeline
@@ -30,8 +29,9 @@ class Monitor:
 
     survey: Survey
 
-    def __init__(self, shell: Shell, interval_s: float = INTERVAL_S) -> None:
-        self.shell = shell
+    def __init__(self, admin: AdminClient, interval_s: float = INTERVAL_S) -> None:
+        # The console shows more than the public methods return.
+        self.connection = admin._connection
         self._interval_s = interval_s
         self._lock = threading.Lock()
         self._history = History()
@@ -43,20 +43,20 @@ class Monitor:
         self._thread = threading.Thread(target=self._run, name="monitor", daemon=True)
 
     def __enter__(self) -> Self:
-        copy_context().run(self._poll)
+        with self.connection.suggestions():
+            self._poll()
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stop.set()
-        self._thread.join(self.shell.connection.query_timeout)
+        self._thread.join(self.connection.query_timeout)
 
     def _poll(self) -> None:
         """Query all nodes and publish the result."""
-        suggest.running.set(self.shell)
-        facts = all_facts(self.shell)
+        facts = collect_all(self.connection)
         if not facts.found.answers:
-            raise self.shell.connection.unreachable(map(str, facts.found.ring.nodes.values()))
+            raise self.connection.unreachable(map(str, facts.found.ring.nodes.values()))
         now_s, current = time.time(), problems(facts)
         with self._lock:
             self._history.record(now_s, facts.metrics)
@@ -68,16 +68,20 @@ class Monitor:
         cpu_s = 0.0
         while not self._stop.wait(max(self._interval_s, IDLE_RATIO * cpu_s)):
             started_s = time.thread_time()
-            try:
-                self._poll()
-            except Exception as error:
-                if not foreseen(error) and not self._error:
-                    log.exception("polling the ring failed")
-                with self._lock:
-                    self._error = sentence(error) or type(error).__name__
-                    self._history.record(time.time(), {})
-                    self._timeline.lose(time.time())
+            with self.connection.suggestions():
+                self._poll_or_record_error()
             cpu_s = time.thread_time() - started_s
+
+    def _poll_or_record_error(self) -> None:
+        try:
+            self._poll()
+        except Exception as error:
+            if not isinstance(error, DynamoError | OSError) and not self._error:
+                log.exception("polling the ring failed")
+            with self._lock:
+                self._error = error_message(error) or type(error).__name__
+                self._history.record(time.time(), {})
+                self._timeline.lose(time.time())
 
     def state(self, more_events: Iterable[Event] = ()) -> dict[str, object]:
         """Return the last good snapshot. `error` says why it is out of date, if it is."""

@@ -12,15 +12,16 @@ from dynamo.admin.health import checks
 from dynamo.admin.health.findings import LEVELS, Facts, Finding
 from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
+from dynamo.admin.links import link_summary
+from dynamo.admin.status import status_json
 from dynamo.admin.survey import Survey
 from dynamo.admin.transfers import transfer_rows
-from dynamo.cli.monitor import status
-from dynamo.cli.monitor.links import link_cell
 from dynamo.client.formatting import natural_order
 from dynamo.console.history import RING, Point
 
 MATRIX_NODES_MAX = 64
 TRANSFERS_MAX = 50
+LINK_CLASSES = {"self": "self", "unknown": "unknown", "down": "bad", "silent": "bad", "up": "good"}
 
 
 @dataclass(frozen=True)
@@ -48,9 +49,8 @@ def snapshot(
 ) -> dict[str, object]:
     """Return the output of `dynamo status --json`, extended with what the page draws."""
     found = facts.found
-    result = status.as_json(found, facts.known, verdict(facts))
+    result = status_json(found, facts.known, verdict(facts))
     for node in result["nodes"]:
-        node["zone"] = facts.known.zone(node["name"])
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     return result | {
         "findings": [{"check": x.check, "nodes": x.nodes, **x.finding.as_json()} for x in current],
@@ -84,15 +84,5 @@ def _matrix(found: Survey, current: list[Problem]) -> dict[str, object]:
 
 def _cell(found: Survey, source: str, target: str) -> tuple[str, str]:
     """Return a link's text and CSS class."""
-    text, _ = link_cell(found, source, target)
-    if text.isdigit():
-        return text, "warn" if int(text) >= SLOW_MS else "good"
-    kinds = {
-        "-": "self",
-        "?": "unknown",
-        "down": "bad",
-        "silent": "bad",
-        "<1": "good",
-        "up": "good",
-    }
-    return text, kinds.get(text, "warn")
+    link = link_summary(found, source, target)
+    return link.text, "warn" if link.ms >= SLOW_MS else LINK_CLASSES.get(link.state, "warn")

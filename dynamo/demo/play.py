@@ -85,7 +85,7 @@ def web(
     records: Records, path: Path | None, program: str, port: int, wait: Callable[[str], None]
 ) -> tuple[bool, str]:
     """Serve the demo until `wait`, which receives the link, returns. Return (passed, summary)."""
-    from dynamo.cli.common.shared import Shell
+    from dynamo.admin.client import connect
     from dynamo.console.app import serve_console
     from dynamo.console.monitor import INTERVAL_S_MIN, Monitor
     from dynamo.demo.live import Director
@@ -96,8 +96,8 @@ def web(
         listener = opened.enter_context(listen(LOOPBACK, port))
         stops = opened.enter_context(Stops())
         stage = _opened(opened, stops, path, records)
-        shell = opened.enter_context(Shell(True, stage.url, INTERVAL_S_MIN))
-        monitor = opened.enter_context(Monitor(shell, INTERVAL_S_MIN))
+        admin = opened.enter_context(connect(stage.url, timeout=INTERVAL_S_MIN))
+        monitor = opened.enter_context(Monitor(admin, INTERVAL_S_MIN))
         director = opened.enter_context(Director(stage, program))
         link = opened.enter_context(serve_console(monitor, listener, Tour(director)))
         opened.callback(stops.closing)

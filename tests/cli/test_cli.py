@@ -20,6 +20,7 @@ import click
 import pytest
 
 from dynamo.admin import key_view
+from dynamo.admin.buckets import describe_properties
 from dynamo.admin.connection import Topology
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.health.findings import Facts
@@ -27,7 +28,6 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.suggest import shell_word
 from dynamo.admin.survey import Survey
-from dynamo.cli.bulk.buckets import words
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.progress import progress
 from dynamo.cli.common.shared import DURATION, command
@@ -687,7 +687,7 @@ def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
     seen = view(answer("n1", obj(old, gone), bucket=bucket))
     assert "the last one, a delete, wins" in key_view.headline(seen)
     assert seen.shown == []
-    assert words(bucket) == "conflicts newest, r 1, ttl 500ms"
+    assert describe_properties(bucket) == "conflicts newest, r 1, ttl 500ms"
 
 
 def test_explain_labels_a_fallback_coordinator() -> None:
@@ -809,14 +809,14 @@ def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None
 
 
 def test_key_placement_matches_the_ring_table() -> None:
-    from dynamo.cli.monitor.ring import place
+    from dynamo.admin.placement import key_placement
 
     found = survey_of().ring
     members = [Member(name, *address, 1) for name, address in found.nodes.items()]
     table = Table(members, 3, 64)
     for number in range(200):
         full = full_key(b"default", b"key:%d" % number)
-        where = place(found, full)
+        where = key_placement(found, full)
         assert where["owners"] == list(table.owners(where["partition"]))
         assert where["fallbacks"] == table.fallbacks(where["partition"], lambda name: True)
 

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 import dynamo
-from dynamo.cli.common.shared import Shell
+from dynamo.admin.connection import AdminConnection
 from tests.support import wheel
 from tests.support.browser import WAIT_MS, chromium, press, region
 from tests.support.large_ring import LargeRing, console_of
@@ -126,15 +126,15 @@ def stalling(pid):
 
 @pytest.mark.thorough
 def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page, ring):
-    findings, shell = region(page, "Findings"), Shell(True, ring.url, None)
-    nodes = shell.connection.nodes()
+    findings, connection = region(page, "Findings"), AdminConnection(ring.url, None)
+    nodes = connection.nodes()
     with stalling(ring._process("n2").pid):
         expect(findings).to_contain_text("n2 is slow")
 
-    shell.connection.transport.faults({"n1": ["n4"], "n4": ["n1"]}, nodes, 10)
+    connection.transport.faults({"n1": ["n4"], "n4": ["n1"]}, nodes, 10)
     expect(findings).to_contain_text("n1 and n4 cannot reach each other")
     expect(page.get_by_title("n1 to n4")).to_have_class("bad")
-    shell.connection.transport.faults({}, nodes, 10)
+    connection.transport.faults({}, nodes, 10)
 
     ring.kill("n5")
     expect(findings).to_contain_text("n5 is down")

@@ -6,20 +6,17 @@ from itertools import count
 import pytest
 
 from dynamo.admin.errors import Unhealthy
-from dynamo.cli.common.shared import Shell
-from dynamo.cli.monitor.doctor import all_facts
+from dynamo.admin.health.collect import collect_all
 from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
 from dynamo.console.timeline import Timeline
-from tests.support.large_ring import LargeRing, metrics
+from tests.support.large_ring import LargeRing, admin_of, metrics
 from tests.support.troubled_ring import Troubled
 
 
 def facts_of(ring):
-    shell = Shell(True, "dynamo://127.0.0.1:7001", None)
-    shell.connection._transport = ring
-    return all_facts(shell)
+    return collect_all(admin_of(ring)._connection)
 
 
 def test_points_describe_only_the_requests_since_the_previous_poll():
@@ -105,8 +102,8 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
 
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
-    ring, shell = Troubled(), Shell(True, "dynamo://127.0.0.1:7001", None)
-    found, shell.connection._transport = facts_of(ring).found, ring
+    ring = Troubled()
+    found = facts_of(ring).found
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):
-        keys.inspect(shell, found, "default", "ada", "int:1")
+        keys.inspect(admin_of(ring)._connection, found, "default", "ada", "int:1")

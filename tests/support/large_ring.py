@@ -4,7 +4,7 @@ import math
 import time
 from contextlib import contextmanager
 
-from dynamo.cli.common.shared import Shell
+from dynamo.admin import connect
 from dynamo.console.app import serve_console
 from dynamo.console.monitor import Monitor
 from dynamo.web.serving import LOOPBACK, listen
@@ -51,10 +51,16 @@ class LargeRing(FakeRing):
         return metrics(ok=int(rate * (now_s + 30 * math.sin(now_s / 200))))
 
 
+def admin_of(ring: FakeRing):
+    """Return an admin client whose requests go to a fake ring."""
+    admin = connect(f"dynamo://{LOOPBACK}:7001")
+    admin._connection._transport = ring
+    return admin
+
+
 @contextmanager
 def console_of(ring: FakeRing, interval_s: float = 1.0):
     """Yield the link of a console that runs in this process."""
-    shell = Shell(True, f"dynamo://{LOOPBACK}:7001", None)
-    shell.connection._transport = ring
-    with Monitor(shell, interval_s) as monitor, serve_console(monitor, listen(LOOPBACK, 0)) as link:
+    monitor = Monitor(admin_of(ring), interval_s)
+    with monitor, serve_console(monitor, listen(LOOPBACK, 0)) as link:
         yield link

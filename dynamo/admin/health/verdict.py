@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.checks import findings
 from dynamo.admin.health.findings import (
     CHANGING,
-    CRITICAL,
     DEGRADED,
     HEALTHY,
     LEVELS,
@@ -21,19 +19,6 @@ from dynamo.admin.health.findings import (
     Finding,
 )
 from dynamo.admin.health.node_checks import absence, who, why_away
-from dynamo.admin.membership import membership
-from dynamo.admin.survey import Survey, ask_those, survey
-from dynamo.core.base import reports
-
-KNOCK_S = 0.5  # TCP probe timeout for a node that did not respond
-
-STYLES = {
-    HEALTHY: "bold green",
-    CHANGING: "bold cyan",
-    RECOVERING: "bold yellow",
-    DEGRADED: "bold yellow",
-    CRITICAL: "bold red",
-}
 
 
 class Verdict(NamedTuple):
@@ -48,27 +33,6 @@ class Verdict(NamedTuple):
     def fix(self) -> str:
         """The fix for the worst finding."""
         return self.findings[0].fix if self.findings else ""
-
-
-def ask(connection: AdminConnection) -> Facts:
-    """Collect the facts that `status` and `health` need."""
-    found = survey(connection)
-    if silent := {name: found.ring.nodes[name] for name in found.silent}:
-        found = found._replace(
-            knocks=connection.transport.knock(silent, min(KNOCK_S, connection.query_timeout))
-        )
-    facts = Facts(found, membership(connection, found))
-    if any(answer.get("corrupt") for answer in found.answers.values()):
-        # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=further(connection, found, reports.REPAIR))
-    return facts
-
-
-def further(
-    connection: AdminConnection, found: Survey, what: reports.Query[reports.Reply]
-) -> dict[str, reports.Reply]:
-    """Send another query, dropping the empty replies of nodes that do not support it."""
-    return {name: answer for name, answer in ask_those(connection, found, what).items() if answer}
 
 
 def verdict(facts: Facts) -> Verdict:

@@ -7,14 +7,21 @@ from typing import Any
 
 import click
 
-from dynamo.admin.changes import choose_contact, send_change
+from dynamo.admin.buckets import (
+    CONFLICTS,
+    NAMES,
+    Properties,
+    default_properties,
+    describe_properties,
+    properties_json,
+    property_text,
+)
 from dynamo.admin.usage import bucket_usage
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, confirm
 from dynamo.cli.common.shared import (
     DURATION,
     GROUP,
-    UNITS_S,
     Level,
     Shell,
     command,
@@ -22,15 +29,10 @@ from dynamo.cli.common.shared import (
     repeat_command,
 )
 from dynamo.client.calls.clearing import RATE
-from dynamo.client.formatting import escaped, key_json, key_text, plural, size_text
+from dynamo.client.formatting import escaped, key_text, plural, size_text
 from dynamo.core.base import reports
 
-Properties = Mapping[str, Any]
-
-CONFLICTS = ("siblings", "newest")
 TYPES = ("counter", "set", "register", "flag", "map")
-# Option name -> field name in the protocol.
-NAMES = {"conflicts": "conflicts", "type": "type", "r": "r", "w": "w", "ttl": "ttl_ms"}
 ALL = "all"
 
 # Each property's description when it is set, and when it has its default.
@@ -132,11 +134,7 @@ def _raw(name: str | bytes) -> bytes:
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
     held = {bytes.fromhex(one["bucket"]): one for one in _all(shell)}
-    _tell(shell, held.get(_raw(name)) or _defaults(_raw(name)))
-
-
-def _defaults(name: bytes) -> Properties:
-    return dict.fromkeys(NAMES.values()) | {"bucket": name.hex(), "conflicts": CONFLICTS[0]}
+    _tell(shell, held.get(_raw(name)) or default_properties(_raw(name)))
 
 
 @command(
@@ -160,13 +158,13 @@ def list_(shell: Shell, with_data: bool = False) -> None:
         _list_usage(shell, {bytes.fromhex(one["bucket"]): one for one in held})
         return
     if shell.json:
-        shell.emit({"buckets": [as_json(one) for one in held]})
+        shell.emit({"buckets": [properties_json(one) for one in held]})
         return
     if not held:
         shell.print("No bucket has properties: all use the ring defaults.")
         shell.say("Add --all to list the buckets that hold data.")
         return
-    rows = [(_name(one), *(_value(one, field) for field in NAMES)) for one in held]
+    rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in held]
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
 
 
@@ -174,13 +172,16 @@ def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
     with shell.progress_callback() as progress:
         usage = bucket_usage(shell.connection, progress)
     buckets: list[Properties] = [
-        {**held.get(name, _defaults(name)), **usage.get(name, {"keys": 0, "bytes": 0})}
+        {**held.get(name, default_properties(name)), **usage.get(name, {"keys": 0, "bytes": 0})}
         for name in sorted({*held, *usage})
     ]
     if shell.json:
-        shell.emit({"buckets": [as_json(one) for one in buckets]})
+        shell.emit({"buckets": [properties_json(one) for one in buckets]})
     elif buckets:
-        rows = [(_name(x), f"{x['keys']:,}", size_text(x["bytes"]), words(x)) for x in buckets]
+        rows = [
+            (_name(x), f"{x['keys']:,}", size_text(x["bytes"]), describe_properties(x))
+            for x in buckets
+        ]
         shell.print(show.table(("BUCKET", ">KEYS", ">SIZE", "PROPERTIES"), rows))
     else:
         shell.print("No bucket holds data or has properties.")
@@ -196,33 +197,15 @@ def _all(shell: Shell) -> list[reports.Bucket]:
 
 def _tell(shell: Shell, held: Properties) -> None:
     if shell.json:
-        shell.emit(as_json(held))
+        shell.emit(properties_json(held))
         return
     shell.print(show.text((_name(held), "bold")))
-    rows = [(field, _value(held, field), _meaning(held, field)) for field in NAMES]
+    rows = [(field, property_text(held, field), _meaning(held, field)) for field in NAMES]
     shell.print(show.table(("PROPERTY", "VALUE", ""), rows))
-
-
-def as_json(held: Properties) -> dict[str, Any]:
-    return {**held, "bucket": key_json(bytes.fromhex(held["bucket"]))}
 
 
 def _name(held: Properties) -> str:
     return key_text(bytes.fromhex(held["bucket"]))
-
-
-def _value(held: Properties, field: str) -> str:
-    value = held[NAMES[field]]
-    if value is None:
-        return "–"
-    return _time(value) if field == "ttl" else str(value)
-
-
-def _time(ms: int) -> str:
-    """Format a duration in option syntax: 30d, 36h, 1500ms."""
-    fitting = [unit for unit, s in UNITS_S.items() if unit and not ms % round(s * 1000)]
-    unit = max(fitting, key=lambda unit: UNITS_S[unit])
-    return f"{ms // round(UNITS_S[unit] * 1000)}{unit}"
 
 
 def _meaning(held: Properties, field: str) -> str:
@@ -230,15 +213,6 @@ def _meaning(held: Properties, field: str) -> str:
     value = held[NAMES[field]]
     given, default = _MEANINGS[field]
     return default if value in (None, CONFLICTS[0]) else given
-
-
-def words(held: Properties) -> str:
-    """Describe the non-default properties, such as "conflicts newest, ttl 30d"."""
-    return ", ".join(
-        f"{field} {_value(held, field)}"
-        for field in NAMES
-        if held[NAMES[field]] not in (None, CONFLICTS[0])
-    )
 
 
 @command(

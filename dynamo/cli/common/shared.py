@@ -15,6 +15,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from difflib import get_close_matches
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -26,8 +27,6 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
     from dynamo.admin.client import AdminClient
     from dynamo.admin.progress import ProgressCallback
     from dynamo.cli.common.progress import ProgressDisplay
@@ -145,6 +144,9 @@ class _DiscoveringConnection(AdminConnection):
         super().__init__(url, timeout)
         self._shell = shell
 
+    def suggestions(self) -> AbstractContextManager[None]:
+        return nullcontext()  # the running command is the target already
+
     def _locate(self, silent: bool = False) -> bool:
         if self.url is not None or os.environ.get("DYNAMO_URL"):
             return False
@@ -183,9 +185,7 @@ def sentence(error: Exception) -> str:
         text = error.format_message()
         first, _, rest = text.partition(" ")
         return f"{first.lower()} {rest}" if first.istitle() else text
-    if isinstance(error, OSError) and error.strerror:
-        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return suggest.in_error(str(error))
+    return suggest.error_message(error)
 
 
 def repeat_command(**changes: object) -> str:

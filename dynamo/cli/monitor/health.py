@@ -6,11 +6,13 @@ import time
 
 import click
 
+from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, Facts
-from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
+from dynamo.admin.health.verdict import Verdict, verdict
+from dynamo.admin.status import status_json
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.monitor.status import as_json, print_verdict
+from dynamo.cli.monitor.status import LEVEL_STYLES, print_verdict
 from dynamo.client.formatting import escaped
 
 POLL_S, WATCH_S = 0.25, 1.0
@@ -38,7 +40,9 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
         _watch(shell)
     facts, judged = _await(shell, wait or 0.0)
     if shell.json:
-        shell.emit({"healthy": judged.level == HEALTHY} | as_json(facts.found, facts.known, judged))
+        shell.emit(
+            {"healthy": judged.level == HEALTHY} | status_json(facts.found, facts.known, judged)
+        )
     else:
         print_verdict(shell, judged, judged.fix)
     return exits.OK if judged.level == HEALTHY else exits.UNHEALTHY
@@ -52,7 +56,7 @@ def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
         last = time.monotonic() + POLL_S >= deadline
         judged = None
         try:
-            facts = ask(shell.connection)
+            facts = collect_basic(shell.connection)
             judged = verdict(facts)
             if judged.level == HEALTHY or last:
                 return facts, judged
@@ -78,14 +82,14 @@ def _watch(shell: Shell) -> None:
     while True:
         judged = None
         try:
-            judged = verdict(ask(shell.connection))
+            judged = verdict(collect_basic(shell.connection))
             now = f"{judged.level.upper()}: {'; '.join([judged.sentence, *judged.problems])}"
         except ConnectionError as error:
             now = f"UNREACHABLE: {error}"
         if now != said:
             said = now
             level, _, rest = now.partition(":")
-            style = STYLES[judged.level] if judged else "bold red"
+            style = LEVEL_STYLES[judged.level] if judged else "bold red"
             clock = time.strftime("%H:%M:%S ")
             shell.print(show.text((clock, "dim"), (level, style), f":{rest}"))
         time.sleep(WATCH_S)

@@ -11,9 +11,10 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
 from dynamo.admin.health.findings import Facts, Finding
-from dynamo.admin.health.link_checks import LOST, SLOW_MS, TIMES, UNANSWERED_MIN, speed, way
+from dynamo.admin.health.link_checks import SLOW_MS, TIMES, speed, way
 from dynamo.admin.health.node_checks import links as cuts
 from dynamo.admin.health.node_checks import who
+from dynamo.admin.links import link_summary
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey, survey
 from dynamo.cli.common import show
@@ -28,6 +29,13 @@ MARKS = {
     "silent": "silent: recent probes got no response",
     "lost": "lost: share of probes with a late or missing response",
     "?": "?: unknown, for example because the node did not respond",
+}
+LINK_STYLES = {
+    "self": "dim",
+    "unknown": "dim",
+    "down": "bold red",
+    "silent": "bold red",
+    "lossy": "yellow",
 }
 
 Cell = tuple[str, str]  # a text and its style
@@ -91,23 +99,8 @@ def _as_json(found: Survey, wrong: list[Finding]) -> dict[str, Any]:
 
 def link_cell(found: Survey, one: str, other: str) -> Cell:
     """Format the link from one node to another."""
-    if one == other:
-        return "-", "dim"
-    state = found.answers[one]["peers"].get(other) if one in found.answers else None
-    if state is None:
-        return "?", "dim"
-    if state == "down":
-        return "down", "bold red"
-    known = way(found, one, other)
-    if known is None:  # a node of an older version
-        return state, ""
-    if known.unanswered >= UNANSWERED_MIN:
-        return "silent", "bold red"
-    if known.ms < 0:
-        return "?", "dim"
-    if known.share_lost >= LOST:
-        return f"lost {100 * known.share_lost:.0f} %", "yellow"
-    return str(known.ms or "<1"), ""
+    link = link_summary(found, one, other)
+    return link.text, LINK_STYLES.get(link.state, "")
 
 
 # --- on the screen --------------------------------------------------------------------------------
@@ -191,10 +184,8 @@ def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
     odd = {name: 0 for name in names if name not in found.away}
     for one in odd:
         for other in odd:
-            text, _ = link_cell(found, one, other)
-            each = known.get((one, other))
-            slow = each is not None and each.ms >= max(SLOW_MS, TIMES * usual_ms)
-            if text not in ("-", "up") and (slow or not text.lstrip("<").isdigit()):
+            link = link_summary(found, one, other)
+            if link.state not in ("self", "up") or link.ms >= max(SLOW_MS, TIMES * usual_ms):
                 odd[one] += 1
                 odd[other] += 1
     most = sorted((name for name in odd if odd[name]), key=lambda name: -odd[name])[:NODES_MAX]

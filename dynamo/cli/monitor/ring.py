@@ -8,14 +8,13 @@ from typing import Any
 
 import click
 
-from dynamo.admin.connection import Topology
 from dynamo.admin.membership import Membership, membership
+from dynamo.admin.placement import encode_key, key_placement
 from dynamo.admin.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
 from dynamo.client.formatting import escaped
-from dynamo.core.base import groups
 from dynamo.core.base.sort_keys import SortKey
 
 
@@ -52,7 +51,7 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
         raise click.UsageError("--svg cannot be used with --key")
     found = survey(shell.connection)
     if key is not None:
-        _show_key(shell, found, place(found.ring, full_key(shell, key, bucket)))
+        _show_key(shell, found, key_placement(found.ring, full_key(shell, key, bucket)))
         return
     known = membership(shell.connection, found)
     if svg is not None:
@@ -72,44 +71,9 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
 
 def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
     """Encode a bucket, the --group if given, and a key as a full key."""
-    from dynamo.client.errors import KeyInvalid
-    from dynamo.client.options import bucket_name
-    from dynamo.core.cluster.ring import full_key as join
-
     if shell.group is not None or not isinstance(key, str | bytes):
         return shell.bucket(bucket)._full(key)
-    name = bucket if bucket is not None else shell.connection.options().bucket
-    try:
-        raw = key.encode() if isinstance(key, str) else key
-    except UnicodeEncodeError:
-        raise KeyInvalid(
-            "the key is not UTF-8: write it as b64: followed by its base64 encoding", key=key
-        ) from None
-    if not raw:
-        raise KeyInvalid("the key must not be empty", key=key)
-    return join(bucket_name("bucket", name).encode(), raw)
-
-
-def place(ring: Topology, full: bytes) -> dict[str, Any]:
-    """Return a key's hash, partition, replicas, and fallback nodes in preference order."""
-    import mmh3
-
-    from dynamo.core.cluster.ring import partition_of
-
-    partition = partition_of(full, ring.partitions)
-    hashed = groups.prefix_of(full) if groups.is_grouped(full) else full
-    owners = list(ring.owners[partition])
-    walked = dict.fromkeys(owners)
-    for step in range(1, ring.partitions):
-        walked |= dict.fromkeys(ring.owners[(partition + step) % ring.partitions])
-        if len(walked) == len(ring.nodes):
-            break
-    return {
-        "hash": mmh3.mmh3_x64_128_digest(hashed).hex(),
-        "partition": partition,
-        "owners": owners,
-        "fallbacks": list(walked)[len(owners) :],
-    }
+    return encode_key(shell.connection.options().bucket if bucket is None else bucket, key)
 
 
 def _show_key(shell: Shell, found: Survey, where: dict[str, Any]) -> None:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any
 
 from dynamo.admin import suggest
-from dynamo.admin.changes import describe_change
-from dynamo.admin.health.findings import HEALTHY
+from dynamo.admin.health.collect import collect_basic
+from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, RECOVERING
 from dynamo.admin.health.node_checks import settings
-from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
+from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
-from dynamo.admin.membership import as_json as membership_json
+from dynamo.admin.status import status_json
 from dynamo.admin.survey import (
     BEGAN_EMPTY,
     STATE_STYLES,
@@ -35,6 +34,14 @@ from dynamo.client.formatting import (
 )
 from dynamo.core.base import reports
 
+LEVEL_STYLES = {
+    HEALTHY: "bold green",
+    CHANGING: "bold cyan",
+    RECOVERING: "bold yellow",
+    DEGRADED: "bold yellow",
+    CRITICAL: "bold red",
+}
+
 
 @command(
     examples="""
@@ -48,10 +55,10 @@ def status(shell: Shell) -> None:
 
     Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
     """
-    facts = ask(shell.connection)
+    facts = collect_basic(shell.connection)
     found, known, judged = facts.found, facts.known, verdict(facts)
     if shell.json:
-        shell.emit(as_json(found, known, judged))
+        shell.emit(status_json(found, known, judged))
         return
     _print_twins(shell, found)
     _print_head(shell, found, known)
@@ -77,53 +84,6 @@ def status(shell: Shell) -> None:
         told = f"  No authentication on {join_words(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), told))
     print_verdict(shell, judged, judged.fix or _next_step(known))
-
-
-def as_json(found: Survey, known: Membership, judged: Verdict) -> dict[str, Any]:
-    """Return the --json output of `status` and `health`."""
-    ring, shares = found.ring, found.shares()
-    deleted, since_ms, kept_by = found.deleted()
-    nodes = []
-    for name, address in ring.nodes.items():
-        answer: Mapping[str, object] = found.answers.get(name, {})
-        node: dict[str, Any] = {
-            "name": name,
-            "address": str(address),
-            "state": found.state(name),
-            "zone": known.zone(name),
-            "wish": known.wish(name),
-            "answers": name in found.answers,
-            "silent_s": found.silent_s(name),
-        }
-        kept = ["ready", "up_ms", "durability", "keys", "pending", "hints", "hint_bytes"]
-        kept += ["corrupt", "gaps", "door", "counting", "behind"]
-        node |= {field: answer.get(field) for field in kept}
-        node |= {"version": found.version(name), "build": answer.get("build")}
-        node["began_empty"] = bool(answer.get("began_empty"))
-        nodes.append(node | dict(zip(("primary", "replica"), shares[name], strict=True)))
-    return {
-        "cluster": ring.cluster,
-        "nodes": nodes,
-        "hints": sum(found.hints_for().values()),
-        "set_aside": {name: keys for name, (keys, _) in found.set_aside.items()},
-        "deleted": {"keys": deleted, "since_ms": since_ms or None, "kept_by": kept_by},
-        "ring": {
-            "version": ring.version,
-            "partitions": ring.partitions,
-            "n": ring.n,
-            "r": found.r,
-            "w": found.w,
-        },
-        "duplicates": [
-            {"name": x.name, "member": x.member, "address": x.address, "taken_alone": x.alone}
-            for x in found.twins()
-        ],
-        "changes": membership_json(known),
-        "verdict": judged.level,
-        "message": judged.sentence,
-        "problems": judged.problems,
-        "findings": [finding.as_json() for finding in judged.findings],
-    }
 
 
 def _print_head(shell: Shell, found: Survey, known: Membership) -> None:
@@ -245,7 +205,9 @@ def _held(answer: reports.Status) -> str:
 
 def print_verdict(shell: Shell, judged: Verdict, then: str = "") -> None:
     """Print the health summary, its problems, and the suggested next command."""
-    shell.print(show.text((judged.level.upper(), STYLES[judged.level]), f": {judged.sentence}"))
+    shell.print(
+        show.text((judged.level.upper(), LEVEL_STYLES[judged.level]), f": {judged.sentence}")
+    )
     if judged.problems:
         shell.print(show.notes((("", ""), problem) for problem in judged.problems))
     if then:

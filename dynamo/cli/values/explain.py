@@ -1,6 +1,6 @@
 """`dynamo explain KEY`: show each replica's version of a key and why they differ.
 
-This module queries the nodes and renders the result that `key_view` computes.
+This module renders the result of `dynamo.admin.explain`.
 """
 
 from __future__ import annotations
@@ -9,25 +9,24 @@ import time
 from typing import Any
 
 from dynamo.admin import key_view, suggest
-from dynamo.admin.errors import Unhealthy
-from dynamo.admin.key_view import Hint, Holding, KeyView, Tombstone, Value
-from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
-from dynamo.cli.bulk import buckets
+from dynamo.admin.buckets import properties_json
+from dynamo.admin.explain import decoded, inspect, next_step, notes, role
+from dynamo.admin.key_view import Holding, KeyView, Value
+from dynamo.admin.placement import key_placement
+from dynamo.admin.survey import STATE_STYLES, survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
-from dynamo.cli.monitor.ring import full_key, place
+from dynamo.cli.monitor.ring import full_key
 from dynamo.client.formatting import (
     duration_text,
     entry_text,
     key_json,
     plural,
-    sides_text,
     size_text,
     time_text,
     value_json,
     value_text,
 )
-from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 
 VALUE_CHARS = 60
@@ -52,26 +51,13 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
     """
     full = full_key(shell, key, bucket)
     found = survey(shell.connection)
-    where = place(found.ring, full)
-    view = inspect(shell, found, full)
+    where = key_placement(found.ring, full)
+    view = inspect(shell.connection, found, full)
     if shell.json:
         shell.emit(as_json(key, where, view))
     else:
         draw(shell, key, bucket, where, view, found.sides())
     return exits.OK if view.shown else exits.ABSENT
-
-
-def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
-    """Fetch and merge every responding node's version of a full key."""
-    replies = ask_those(shell.connection, found, reports.KEY.about(full.hex()))
-    # Releases before 0.4.0 reply to a grouped key with an error.
-    answers = {name: reply for name, reply in replies.items() if "owners" in reply}
-    if not answers:
-        raise Unhealthy(
-            "no node returned details for this key; the nodes may be running an older version"
-        )
-    peers = {name: answer["peers"] for name, answer in found.answers.items()}
-    return key_view.view_of(answers, found.states(), peers, int(time.time() * 1000))
 
 
 # --- JSON output ----------------------------------------------------------------------------------
@@ -92,7 +78,7 @@ def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any
         "reason": key_view.reason(view) or None,
         "tombstone": _tombstone_json(view),
         "equal_ms": view.equal_ms,
-        "bucket": None if view.bucket is None else buckets.as_json(view.bucket),
+        "bucket": None if view.bucket is None else properties_json(view.bucket),
     }
 
 
@@ -189,12 +175,6 @@ def _copies(view: KeyView) -> Any:
     return show.table(("NODE", "ROLE", "STATE", "HOLDS", "DIGEST", "VERSION"), rows)
 
 
-def role(holding: Holding) -> str:
-    if holding.is_owner:
-        return holding.role.replace("owner", "replica")
-    return f"hint {holding.role}" if holding.role else "next fallback"
-
-
 def _would_be_fallback(view: KeyView, holding: Holding) -> bool:
     """Whether this node is the first live fallback while a replica is down."""
     if all(view.states[name] != "down" for name in view.owners):
@@ -267,66 +247,3 @@ def _value_text(value: Value) -> Any:
         return show.text((f"{size_text(value.size)}, not shown", "italic"))
     text = value_text(decoded(value), VALUE_CHARS)
     return text if value.number else show.text(f"{text} ", ("expired", "italic"))
-
-
-def decoded(value: Value) -> Any:
-    from dynamo.client.encoding.codec import Coder
-    from dynamo.client.errors import CodecError
-
-    try:
-        return Coder().decode("", value.payload)
-    except CodecError:
-        return value.payload
-
-
-def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
-    """Describe the key's hints, tombstone, bucket and siblings. "" is a blank line."""
-    paragraphs = [_hint_text(hint) for hint in view.hints]
-    if len(sides) > 1:
-        paragraphs.insert(0, f"Network partition: {sides_text(sides)}.")
-    if view.tombstone is not None and not view.siblings:
-        paragraphs.append(_tombstone_text(view.tombstone))
-    if view.bucket is not None and (said := buckets.words(view.bucket)):
-        paragraphs.append(f"Bucket properties: {said}.")
-    if view.equal_ms is not None:
-        ago = duration_text(view.equal_ms / 1000)
-        paragraphs.append(
-            f"Anti-entropy last found all replicas of this partition in sync {ago} ago."
-        )
-    if why := key_view.reason(view):
-        paragraphs += ["", why] if paragraphs else [why]
-    return paragraphs
-
-
-def _tombstone_text(left: Tombstone) -> str:
-    since = duration_text(time.time() - left.since_ms / 1000)
-    why = f": {left.why}" if left.why else ", which takes a few seconds"
-    return (
-        f"The key has a tombstone, {since} old. It is purged once every node has confirmed that "
-        f"the key cannot reappear{why}."
-    )
-
-
-def _hint_text(hint: Hint) -> str:
-    since = duration_text(time.time() - hint.since_ms / 1000)
-    what = "has a write to hand off to" if hint.own else "holds a hint for"
-    then = f"it will be delivered when {hint.hint_target} is reachable"
-    if hint.sees == "up":
-        then = f"{hint.hint_target} is up, so delivery is imminent"
-    return f"{hint.held_by} {what} {hint.hint_target}, {since} old ({then})."
-
-
-def next_step(view: KeyView, key: str, **where: object) -> str:
-    """Suggest a command for a key argument. An explanation follows on a line of its own."""
-    if len(view.shown) > 1:
-        resolve = suggest.command("resolve", key, pick=1, **where)
-        return f"{resolve}\nTo write another value instead, replace --pick 1 with --value VALUE."
-    if any(not holding.answered for holding in view.holdings if holding.is_owner):
-        return suggest.command("status")
-    if not view.values and any(holding.corrupt for holding in view.holdings):
-        return f"{suggest.command('repair', read=True)}\nThis searches for an intact replica."
-    if not all(holding.current for holding in view.holdings if holding.is_owner):
-        return f"{suggest.command('get', key, r='all', **where)}\nThis triggers read repair."
-    if view.shown:
-        return suggest.command("get", key, **where)
-    return suggest.command("put", key, "VALUE", **where)

@@ -1,0 +1,38 @@
+"""Summarize the link from one node to another, for `dynamo links` and the console."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo.admin.health.link_checks import LOST, UNANSWERED_MIN, way
+from dynamo.admin.survey import Survey
+
+
+class LinkSummary(NamedTuple):
+    """`state` is self, unknown, down, silent, lossy, suspect or up.
+
+    `ms` is the typical round-trip time of a link that is up, or 0 if it is not known.
+    """
+
+    state: str
+    text: str
+    ms: int = 0
+
+
+def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
+    """Summarize a link as its source reports it."""
+    if source == target:
+        return LinkSummary("self", "-")
+    state = survey.answers[source]["peers"].get(target) if source in survey.answers else None
+    if state is None:
+        return LinkSummary("unknown", "?")
+    stats = way(survey, source, target)
+    if state == "down" or stats is None:  # older versions report no statistics
+        return LinkSummary(state, state)
+    if stats.unanswered >= UNANSWERED_MIN:
+        return LinkSummary("silent", "silent")
+    if stats.ms < 0:
+        return LinkSummary("unknown", "?")
+    if stats.share_lost >= LOST:
+        return LinkSummary("lossy", f"lost {100 * stats.share_lost:.0f} %")
+    return LinkSummary("up", str(stats.ms or "<1"), stats.ms)
