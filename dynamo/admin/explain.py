@@ -31,7 +31,7 @@ def inspect(connection: AdminConnection, found: Survey, full: bytes) -> KeyView:
 
 def role(holding: Holding) -> str:
     if holding.is_owner:
-        return holding.role.replace("owner", "replica")
+        return f"replica {holding.position}"
     return f"hint {holding.role}" if holding.role else "next fallback"
 
 

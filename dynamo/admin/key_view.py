@@ -59,10 +59,11 @@ class Holding:
     has: list[Value] = field(default_factory=list)
     lacks: list[Value] = field(default_factory=list)
     superseded: int = 0
+    position: int = 0  # in the preference list, from 1; 0 if the node is not a replica
 
     @property
     def is_owner(self) -> bool:
-        return self.role.startswith("owner")
+        return self.position > 0
 
     @property
     def current(self) -> bool:
@@ -285,8 +286,9 @@ def _holding(
     answer: reports.Key | None,
     values: list[Value],
 ) -> Holding:
-    role = f"owner {owners.index(name) + 1}" if name in owners else ""
-    holding = Holding(name, role, states.get(name, "down"))
+    position = owners.index(name) + 1 if name in owners else 0
+    role = f"owner {position}" if position else ""
+    holding = Holding(name, role, states.get(name, "down"), position=position)
     if answer is None:
         return holding
     holding.answered, holding.corrupt = True, answer["corrupt"]

@@ -10,6 +10,7 @@ from typing import Any
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.survey import Survey
+from dynamo.admin.tasks import task_nodes
 from dynamo.client.formatting import natural_order, plural, sides_text
 from dynamo.core.base import reports
 
@@ -107,12 +108,11 @@ class Membership:
     @cached_property
     def _joining(self) -> list[str]:
         """Members added by a running task that still have partitions to receive."""
-        # Sentences of changes begin with the node: "n4 joins", "n6 takes the places of n2".
-        pairs = [text.split()[:2] for task in self.running for text in task["changes"]]
         return [
-            pair[0]
-            for pair in pairs
-            if pair[1:] in (["joins"], ["takes"]) and self.balance_of(pair[0])[0]
+            name
+            for task in self.running
+            for name, verb in task_nodes(task).items()
+            if verb == "join" and self.balance_of(name)[0]
         ]
 
     def change_text(self) -> str:
@@ -135,17 +135,23 @@ class Membership:
             found.append(f"nodes disagree on the ring state: {sides_text(sides)}")
         return found
 
-    def closed(self) -> list[str]:
-        """Describe the responding members that refuse client requests."""
-        found = []
+    def changing_nodes(self) -> tuple[str, ...]:
+        """Return the nodes that `changes` is about."""
+        if self.moving:
+            return tuple({name: None for task in self.running for name in task_nodes(task)})
+        return tuple(name for side in self.sides() for name in side)
+
+    def refusals(self) -> dict[str, str]:
+        """Describe the responding members that refuse client requests, by name."""
+        found = {}
         for name, view in self.views.items():
             if not view.get("closed") or self.wish(name) in (*GONE, "not in the ring"):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
             if own == "out":  # gossip has not yet brought the commit to this node
-                found.append(f"{name} has not yet learned that it has joined the ring")
+                found[name] = f"{name} has not yet learned that it has joined the ring"
             else:
-                found.append(f"{name} refuses requests: {view['closed']}")
+                found[name] = f"{name} refuses requests: {view['closed']}"
         return found
 
 

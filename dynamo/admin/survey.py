@@ -16,6 +16,7 @@ from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports
+from dynamo.core.quorum.levels import quorum
 from dynamo.core.version import FIRST_VERSION
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ class Survey(NamedTuple):
     def heard(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
         votes = [answer["peers"].get(name) for peer, answer in self.answers.items() if peer != name]
-        return 2 * votes.count("up") > len(votes)
+        return votes.count("up") >= quorum(len(votes))
 
     def silent_s(self, name: str) -> float | None:
         """Seconds since any member heard from the node; None if one considers it up."""
@@ -235,11 +236,11 @@ class Survey(NamedTuple):
 
     @property
     def r(self) -> int:
-        return self.ring.r or _quorum(self.ring)
+        return self.ring.r or quorum(self.ring.n)
 
     @property
     def w(self) -> int:
-        return self.ring.w or _quorum(self.ring)
+        return self.ring.w or quorum(self.ring.n)
 
     def partitions_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
         """Partitions with fewer than `needed` live replicas, treating `without` as down."""
@@ -256,10 +257,6 @@ class Survey(NamedTuple):
         any_ = Counter(name for owners in self.ring.owners for name in owners)
         total = len(self.ring.owners)
         return {name: (first[name] / total, any_[name] / total) for name in self.ring.nodes}
-
-
-def _quorum(ring: Topology) -> int:
-    return ring.n // 2 + 1
 
 
 def survey(connection: AdminConnection) -> Survey:

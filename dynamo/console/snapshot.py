@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -26,7 +25,7 @@ LINK_CLASSES = {"self": "self", "unknown": "unknown", "down": "bad", "silent": "
 
 @dataclass(frozen=True)
 class Problem:
-    """A finding, the check that produced it, and the members that it names."""
+    """A finding, the check that produced it, and the current members among its nodes."""
 
     check: str
     nodes: tuple[str, ...]
@@ -38,8 +37,7 @@ def problems(facts: Facts) -> list[Problem]:
     result = []
     for check, findings in checks.findings(facts).items():
         for finding in findings:
-            words = dict.fromkeys(re.findall(r"[\w.-]+", finding.what))
-            nodes = tuple(word for word in words if word in facts.found.ring.nodes)
+            nodes = tuple(name for name in finding.nodes if name in facts.found.ring.nodes)
             result.append(Problem(check, nodes, finding))
     return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
 
@@ -53,7 +51,7 @@ def snapshot(
     for node in result["nodes"]:
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     return result | {
-        "findings": [{"check": x.check, "nodes": x.nodes, **x.finding.as_json()} for x in current],
+        "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.fine} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": found.away,

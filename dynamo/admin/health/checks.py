@@ -97,6 +97,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
             "the other nodes: replicas may share a failure domain",
             'set zone = "..." in the configuration file of each node (in [[members]] for an '
             f"initial member), restart it, then run {suggest.command('cluster plan')}",
+            nodes=tuple(nowhere),
         )
     elif zones and len(zones) < min(ring.n, count):
         yield Finding(
@@ -127,6 +128,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 f"{suggest.command('hints')} shows progress",
                 HINTED,
                 RECOVERING,
+                nodes=(name, target),
             )
     waiting = {
         target: count for target, count in facts.found.hints_for().items() if target not in old
@@ -138,7 +140,14 @@ def hints(facts: Facts) -> Iterator[Finding]:
         )
         if len(waiting) == 1:
             hint_targets = f" for {next(iter(waiting))}"
-        yield Finding(f"{total}{hint_targets}", suggest.command("hints"), HINTED, RECOVERING, True)
+        yield Finding(
+            f"{total}{hint_targets}",
+            suggest.command("hints"),
+            HINTED,
+            RECOVERING,
+            True,
+            nodes=tuple(waiting),
+        )
 
 
 def comparing(facts: Facts) -> Iterator[Finding]:
@@ -150,6 +159,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
             "reads rely on the other replicas in the meantime",
             RECOVERING,
             True,
+            nodes=tuple(unsure),
         )
     yield from _behind(facts.found.answers)
     away = facts.found.away
@@ -162,9 +172,12 @@ def comparing(facts: Facts) -> Iterator[Finding]:
                 f"bring {peer} back. Only if its disk is lost, run "
                 f"{suggest.command('cluster remove', peer, force=True)}, which abandons its "
                 "replicas",
+                nodes=(name, peer),
             )
         if answer["paused"]:
-            yield Finding(f"anti-entropy is paused on {name}", suggest.command("repair resume"))
+            yield Finding(
+                f"anti-entropy is paused on {name}", suggest.command("repair resume"), nodes=(name,)
+            )
             continue
         ages_ms = {
             (partition, peer): ms for partition, peer, ms, *_ in answer["pairs"] if peer not in away
@@ -177,6 +190,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
                 f"{duration_text(age_s)}",
                 f"{suggest.command('repair')}; if it does not finish, check "
                 f"{suggest.command('repair status')}",
+                nodes=(name, peer),
             )
 
 
@@ -191,6 +205,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
             "reads with r = 1 may return stale values",
             RECOVERING,
             True,
+            nodes=tuple(behind),
         )
     counting = {name: x["counting"] for name, x in answers.items() if x.get("counting")}
     if counting:
@@ -201,6 +216,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
             "reads and writes continue, but missing data cannot be detected there yet",
             RECOVERING,
             True,
+            nodes=tuple(counting),
         )
 
 
@@ -221,6 +237,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
             f"Then replace the disk of {name}",
             "reads of these keys fail",
             DEGRADED,
+            nodes=(name,),
         )
     for name, answer in facts.found.answers.items():
         if answer.get("corrupt") and name not in lost:
@@ -232,6 +249,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
                 "the other replicas serve reads of these keys",
                 RECOVERING,
                 True,
+                nodes=(name,),
             )
 
 
@@ -244,6 +262,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
                 f"{suggest.command('repair accept')}. Replace the disk of {name}",
                 f"reads of these keys find nothing: {suggest.from_node(ACCEPT)}",
                 DEGRADED,
+                nodes=(name,),
             )
         if (gaps := answer.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
@@ -252,6 +271,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
                 f"{suggest.from_node(WAIT)}, then replace the disk of {name}",
                 "the other replicas serve reads of these keys",
                 RECOVERING,
+                nodes=(name,),
             )
 
 
@@ -266,6 +286,7 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
             _bring_back(gone)
             if gone
             else f"run {suggest.command('repair')}, and check {suggest.command('transfers')}",
+            nodes=tuple(kept),
         )
 
 
@@ -279,6 +300,7 @@ def aside(facts: Facts) -> Iterator[Finding]:
             "ring, or --forget purges them",
             "these values are not readable unless an operator restores them",
             DEGRADED,
+            nodes=(name,),
         )
 
 
@@ -300,6 +322,7 @@ def transfers(facts: Facts) -> Iterator[Finding]:
                 f"{subject} at {name}, for {duration_text(first['since_ms'] / 1000)}: "
                 f"{first['why']}",
                 f"{suggest.command('tasks')} shows what blocks the change; --abort rolls it back",
+                nodes=(name,),
             )
 
 
@@ -313,6 +336,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             f"make the directory available again and restart {name}; with an empty directory, it "
             "copies its data from the other replicas",
             level=DEGRADED,
+            nodes=(name,),
         )
     for name in facts.found.full:
         yield Finding(
@@ -322,6 +346,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             "all keys are readable, clients write through the other nodes, and missed writes are "
             "stored as hints",
             DEGRADED,
+            nodes=(name,),
         )
     for name in facts.metrics:
         if name in facts.found.full:
@@ -334,6 +359,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
                 "and will reject writes once it is full",
                 f"free disk space, or move data off {name} by adding a node: "
                 f"{suggest.command('cluster join', 'NODE')}",
+                nodes=(name,),
             )
 
 
@@ -346,6 +372,7 @@ def descriptors(facts: Facts) -> Iterator[Finding]:
                 f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
                 "raise the limit and restart the node: LimitNOFILE=65536 in its systemd unit, or "
                 "ulimit -Hn 65536",
+                nodes=(name,),
             )
 
 

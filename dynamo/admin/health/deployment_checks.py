@@ -15,14 +15,16 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
     answers = facts.found.answers
     if foreign := {name for answer in answers.values() for name in answer.get("foreign", ())}:
+        rejected = tuple(sorted(foreign, key=natural_order))
         yield Finding(
             "two separate rings have this name and secret: nodes are rejecting "
-            f"{join_words(sorted(foreign, key=natural_order))}",
+            f"{join_words(rejected)}",
             "check each ring with --url set to one of its nodes, and export any data that you "
             "need from the newer one. Then stop all its nodes, empty their data directories, and "
             "start them while the older ring is reachable",
             "the rings never exchange data, and a client may connect to either",
             CRITICAL,
+            nodes=rejected,
         )
     for name in [name for name, answer in answers.items() if answer.get("sole_founder")]:
         others = [
@@ -39,6 +41,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
                 f"that list only {name}",
                 f"if {name} loses its disk, it may start as an empty ring and report existing keys "
                 "as missing",
+                nodes=(name,),
             )
 
 
@@ -56,6 +59,7 @@ def ignored_settings(facts: Facts) -> Iterator[Finding]:
             "export the data and import it into a new ring",
             "the configured value is ignored, and a node that loses its disk cannot rejoin with it",
             DEGRADED,
+            nodes=tuple(names),
         )
 
 

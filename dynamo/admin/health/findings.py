@@ -20,7 +20,8 @@ class Finding(NamedTuple):
     """A problem (`what`), its remedy (`fix`), and its effect on requests (`means`).
 
     The duration is kept in `since_s` so that `what` is stable between polls. `passes` marks a
-    transient problem, and `why` gives the cause if it is known.
+    transient problem, and `why` gives the cause if it is known. `nodes` are the nodes that the
+    problem is about; it is empty for a problem of the ring as a whole.
     """
 
     what: str
@@ -30,6 +31,7 @@ class Finding(NamedTuple):
     passes: bool = False
     since_s: float | None = None
     why: str = ""
+    nodes: tuple[str, ...] = ()
 
     @property
     def told(self) -> str:
@@ -39,7 +41,7 @@ class Finding(NamedTuple):
     def as_json(self) -> dict[str, Any]:
         """Return the finding as it appears in --json output."""
         told = {"what": self.told, "fix": self.fix, "means": self.means}
-        return told | {"level": self.level, "passes": self.passes}
+        return told | {"level": self.level, "passes": self.passes, "nodes": [*self.nodes]}
 
 
 class Facts(NamedTuple):

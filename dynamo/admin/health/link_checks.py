@@ -146,6 +146,7 @@ def _node(name: str, late: bool) -> Finding:
             "the node",
             means,
             DEGRADED,
+            nodes=(name,),
         )
     return Finding(
         f"{name} is slow for all peers: its responses are delayed or lost",
@@ -153,6 +154,7 @@ def _node(name: str, late: bool) -> Finding:
         f"{suggest.command('links')} shows round-trip times",
         means,
         DEGRADED,
+        nodes=(name,),
     )
 
 
@@ -187,6 +189,7 @@ def _links(found: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], F
             f"{suggest.command('links')}",
             OPEN_TO_ALL.format("both"),
             DEGRADED,
+            nodes=(one, other),
         )
         yield (one, other), finding
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import combinations
+from itertools import chain, combinations
 from typing import Any
 
 from dynamo.admin import suggest
@@ -51,12 +51,15 @@ def keys(facts: Facts) -> Iterator[Finding]:
     drained = [name for name, answer in found.answers.items() if answer.get("draining")]
     if live < found.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {found.w}"
-        yield Finding(f"{gone}no key can be written: {need}", _start(found), level=CRITICAL)
+        yield Finding(
+            f"{gone}no key can be written: {need}", _start(found), level=CRITICAL, nodes=tuple(away)
+        )
     elif live - len(full) < found.w:
         yield Finding(
             f"no key can be written: the disks of {join_words(full)} are full",
             f"free disk space on {join_words(full)}: writes resume immediately",
             level=CRITICAL,
+            nodes=tuple(full),
         )
     elif live - len(full) - len(found.directory_errors) < found.w:
         name, error = next(iter(found.directory_errors.items()))
@@ -64,12 +67,14 @@ def keys(facts: Facts) -> Iterator[Finding]:
             f"no key can be written: {name} is rejecting writes because {error}",
             f"make the directory available again and restart {name}",
             level=CRITICAL,
+            nodes=(name,),
         )
     elif live and len(drained) >= live:  # one undrained node can coordinate all requests
         yield Finding(
             f"no key can be read or written: every live node is drained ({join_words(drained)})",
             suggest.command("node drain", drained[0], off=True),
             level=CRITICAL,
+            nodes=tuple(drained),
         )
     elif len(found.sides()) < 2 and (unread := found.partitions_below(found.r)):
         share = f"{100 * len(unread) / len(found.ring.owners):.0f} %"
@@ -79,6 +84,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
             "reads of these keys fail unless they were written during the outage; all keys are "
             "writable",
             CRITICAL,
+            nodes=tuple(away),
         )
 
 
@@ -185,6 +191,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             "each side serves the requests it can, and writes to the same key on both sides "
             "become siblings",
             DEGRADED,
+            nodes=tuple(chain(*sides)),
         )
     for name in found.ring.nodes:
         state, answers = found.state(name), name in found.answers and name not in locked_out
@@ -223,6 +230,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             goes,
             found.silent_s(name),
             why_away(found, name),
+            nodes=(name,),
         )
 
 
@@ -239,6 +247,7 @@ def links(facts: Facts) -> Iterator[Finding]:
                     "all keys are readable and writable, and writes between the two are stored "
                     "as hints",
                     DEGRADED,
+                    nodes=(one, other),
                 )
 
 
@@ -247,14 +256,21 @@ def names(facts: Facts) -> Iterator[Finding]:
         if twin.name in facts.found.away and _refused_settings(facts.found, twin.name):
             continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
-            twin.what, twin.fix, "all keys are readable and writable on the other nodes", DEGRADED
+            twin.what,
+            twin.fix,
+            "all keys are readable and writable on the other nodes",
+            DEGRADED,
+            nodes=(twin.name,),
         )
 
 
 def directories(facts: Facts) -> Iterator[Finding]:
     for name in facts.found.began_empty:
         yield Finding(
-            f"{name} {BEGAN_EMPTY}", UNMOUNTED, "the other replicas serve reads in the meantime"
+            f"{name} {BEGAN_EMPTY}",
+            UNMOUNTED,
+            "the other replicas serve reads in the meantime",
+            nodes=(name,),
         )
 
 
@@ -266,15 +282,16 @@ def requests(facts: Facts) -> Iterator[Finding]:
             f"stop it, or: {suggest.command('node drain', name, off=True)}",
             "clients use the other nodes",
             RECOVERING,
+            nodes=(name,),
         )
-    for text in facts.known.closed():
-        name = text.split(" ", 1)[0]
+    for name, text in facts.known.refusals().items():
         if name not in drained:
             yield Finding(
                 text,
                 f"{suggest.from_node(WAIT)}; if this persists, check the log of {name}",
                 "clients use the other nodes",
                 RECOVERING,
+                nodes=(name,),
             )
 
 
@@ -287,7 +304,14 @@ def changes(facts: Facts) -> Iterator[Finding]:
         else suggest.from_node(WAIT)
     )
     for text in facts.known.changes():
-        yield Finding(text, fix, "all keys are readable and writable", CHANGING, True)
+        yield Finding(
+            text,
+            fix,
+            "all keys are readable and writable",
+            CHANGING,
+            True,
+            nodes=facts.known.changing_nodes(),
+        )
 
 
 def doors(facts: Facts) -> Iterator[Finding]:
@@ -298,6 +322,7 @@ def doors(facts: Facts) -> Iterator[Finding]:
             "any client has full access",
             "enable authentication: dynamo config init secured --hosts HOST,HOST,... generates "
             "the configuration; see docs/security.md",
+            nodes=tuple(wide_open),
         )
 
 
@@ -309,6 +334,7 @@ def versions(facts: Facts) -> Iterator[Finding]:
             f"the nodes run different versions: {told}",
             "finish the rolling upgrade one node at a time, running "
             f"{suggest.command('health', wait='60s')} after each",
+            nodes=tuple(chain(*runs.values())),
         )
 
 
@@ -345,6 +371,7 @@ def settings(facts: Facts) -> Iterator[Finding]:
             f"{fix}; dynamo config check FILE FILE ... compares files",
             means,
             DEGRADED if agreed else HEALTHY,
+            nodes=tuple(chain(*groups.values())),
         )
 
 
@@ -367,6 +394,7 @@ def clocks(facts: Facts) -> Iterator[Finding]:
             "synchronize both clocks with NTP: see timedatectl on their machines",
             "two nodes cannot determine which clock is right, so expiry follows the earlier one",
             DEGRADED,
+            nodes=tuple(ahead),
         )
         return
     for name, apart in off.items():
@@ -377,4 +405,5 @@ def clocks(facts: Facts) -> Iterator[Finding]:
             "nodes compensate while most clocks are right, so clients are unaffected, but the "
             "clock needs fixing",
             DEGRADED,
+            nodes=(name,),
         )
