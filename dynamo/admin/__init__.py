@@ -20,18 +20,22 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from dynamo.admin.buckets import BucketInfo
     from dynamo.admin.client import AdminClient, connect
     from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
-    from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
+    from dynamo.admin.health.report import HealthFinding, HealthReport
     from dynamo.admin.progress import ProgressReport
+    from dynamo.admin.status import NodeStatus, RingStatus
 
 __all__ = [
     "AdminClient",
-    "ChangePlan",
-    "ChangeTask",
+    "BucketInfo",
+    "HealthFinding",
+    "HealthReport",
+    "NodeStatus",
     "ProgressReport",
     "Refused",
-    "RepairResult",
+    "RingStatus",
     "TaskEnded",
     "Unfinished",
     "Unhealthy",
@@ -40,10 +44,12 @@ __all__ = [
 
 # Imported on first use, because every command imports this package.
 _MODULES = {
+    "buckets": ("BucketInfo",),
     "client": ("AdminClient", "connect"),
     "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
-    "operations": ("ChangePlan", "ChangeTask", "RepairResult"),
+    "health.report": ("HealthFinding", "HealthReport"),
     "progress": ("ProgressReport",),
+    "status": ("NodeStatus", "RingStatus"),
 }
 
 

@@ -3,16 +3,72 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
+from dynamo.admin.changes import choose_contact
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.progress import ProgressCallback, ignore_progress
+from dynamo.admin.usage import bucket_usage
+from dynamo.client.calls import buckets as client_buckets
 from dynamo.client.formatting import key_json
 from dynamo.client.parsing import UNITS_S
+from dynamo.core.base import reports
 
 Properties = Mapping[str, Any]
 
 CONFLICTS = ("siblings", "newest")
 # Option name -> field name in the protocol.
 NAMES = {"conflicts": "conflicts", "type": "type", "r": "r", "w": "w", "ttl": "ttl_ms"}
+
+
+@dataclass(frozen=True)
+class BucketInfo:
+    """A bucket and its properties. `name` is bytes only if it is not UTF-8.
+
+    `keys` and `size`, in bytes, describe one replica of the data. They are None unless usage was
+    requested.
+    """
+
+    name: str | bytes
+    properties: client_buckets.Properties
+    keys: int | None
+    size: int | None
+
+
+def list_buckets(
+    connection: AdminConnection, usage: bool = False, progress: ProgressCallback = ignore_progress
+) -> list[Properties]:
+    """Return the buckets that have properties.
+
+    With `usage`, add those that hold data, and give each the fields "keys" and "bytes".
+    """
+    contact = choose_contact(connection)
+    reply = connection.transport.status(
+        {contact.name: contact.address}, reports.BUCKETS, connection.query_timeout
+    ).get(contact.name)
+    buckets = {bytes.fromhex(x["bucket"]): x for x in reply["buckets"]} if reply else {}
+    if not usage:
+        return list(buckets.values())
+    sizes = bucket_usage(connection, progress)
+    return [
+        {**buckets.get(name, default_properties(name)), **sizes.get(name, {"keys": 0, "bytes": 0})}
+        for name in sorted({*buckets, *sizes})
+    ]
+
+
+def bucket_info(bucket: Properties) -> BucketInfo:
+    """Convert an item of `list_buckets` for the admin API."""
+    name: str | bytes
+    name = raw = bytes.fromhex(bucket["bucket"])
+    with suppress(UnicodeDecodeError):
+        name = raw.decode()
+    ttl = None if bucket["ttl_ms"] is None else bucket["ttl_ms"] / 1000
+    properties = client_buckets.Properties(
+        bucket["conflicts"], bucket["type"], bucket["r"], bucket["w"], ttl
+    )
+    return BucketInfo(name, properties, bucket.get("keys"), bucket.get("bytes"))
 
 
 def default_properties(name: bytes) -> Properties:

@@ -5,9 +5,15 @@ from __future__ import annotations
 import os
 from typing import Self
 
+from dynamo.admin.buckets import BucketInfo, bucket_info, list_buckets
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.health.report import HealthReport, await_health, health_report
+from dynamo.admin.membership import membership
 from dynamo.admin.operations import RingOperations
-from dynamo.client.options import DEFAULT_URL, Seconds, seconds_ms
+from dynamo.admin.progress import ProgressCallback, ignore_progress
+from dynamo.admin.status import RingStatus, ring_status
+from dynamo.admin.survey import survey
+from dynamo.client.options import DEFAULT_URL, Seconds, as_seconds, seconds_ms
 
 
 def connect(
@@ -38,6 +44,38 @@ class AdminClient(RingOperations):
     if the access key lacks permission, and WrongRing if the ring has been recreated since the first
     call.
     """
+
+    def status(self) -> RingStatus:
+        """Return the ring's settings and the state of every member, up or down."""
+        with self._connection.suggestions():
+            replies = survey(self._connection)
+            return ring_status(replies, membership(self._connection, replies))
+
+    def health(
+        self, wait: Seconds | None = None, *, progress: ProgressCallback | None = None
+    ) -> HealthReport:
+        """Check that all nodes are up, connected and in sync, and that no change is in progress.
+
+        An unhealthy ring is not an error: test the report's `ok`. With `wait`, poll for up to that
+        long until the ring is healthy, and raise ConnectionFailed only if no node is reachable at
+        the end. `progress` receives the reason for waiting after each poll.
+        """
+        wait_s = 0.0 if wait is None or as_seconds(wait) == 0 else seconds_ms("wait", wait) / 1000
+        with self._connection.suggestions():
+            _, verdict = await_health(self._connection, wait_s, progress or ignore_progress)
+        return health_report(verdict)
+
+    def buckets(
+        self, *, usage: bool = False, progress: ProgressCallback | None = None
+    ) -> list[BucketInfo]:
+        """Return the buckets that have properties, in order of name.
+
+        With `usage`, also return every bucket that holds data, with key counts and sizes. This
+        reads one replica of every key, and raises Unhealthy if a partition cannot be read.
+        """
+        with self._connection.suggestions():
+            buckets = list_buckets(self._connection, usage, progress or ignore_progress)
+        return [bucket_info(bucket) for bucket in buckets]
 
     def close(self) -> None:
         """Release the client's resources. Later calls raise ClientClosed."""

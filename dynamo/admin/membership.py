@@ -16,6 +16,7 @@ from dynamo.core.base import reports
 
 COPYING, SWITCHED = 1, 2  # phases of a partition move (see `dynamo.core.cluster.ring`)
 GONE = ("left", "removed")
+NOT_JOINED = "not in the ring"
 
 
 class Membership:
@@ -100,7 +101,7 @@ class Membership:
             return ""
         status = str(member["status"])
         if status == "out":
-            return "not in the ring"
+            return NOT_JOINED
         if status == "leaving" or status in GONE:
             return status
         return "joining" if name in self._joining else ""
@@ -145,7 +146,7 @@ class Membership:
         """Describe the responding members that refuse client requests, by name."""
         found = {}
         for name, view in self.views.items():
-            if not view.get("closed") or self.wish(name) in (*GONE, "not in the ring"):
+            if not view.get("closed") or self.wish(name) in (*GONE, NOT_JOINED):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
             if own == "out":  # gossip has not yet brought the commit to this node

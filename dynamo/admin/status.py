@@ -3,12 +3,76 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dynamo.admin.health.verdict import Verdict
-from dynamo.admin.membership import Membership
+from dynamo.admin.membership import NOT_JOINED, Membership
 from dynamo.admin.membership import as_json as membership_json
 from dynamo.admin.survey import Survey
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """One member of the ring.
+
+    `state` is "up", "suspect" or "down", according to most nodes. `transition` is "joining",
+    "leaving", "left" or "removed" while a change is moving the node's partitions, and otherwise "".
+    The attributes after `responding` are None if the node did not respond to this client.
+    """
+
+    name: str
+    address: str  # host:port
+    zone: str  # "" if it has none
+    state: str
+    transition: str
+    responding: bool
+    version: str | None = None
+    uptime: float | None = None  # in seconds
+    keys: int | None = None
+    hints: int | None = None  # held for other nodes
+    drained: bool | None = None
+
+
+@dataclass(frozen=True)
+class RingStatus:
+    """A ring's name, its replication settings, and its members in order of name."""
+
+    cluster: str
+    n: int
+    r: int
+    w: int
+    partitions: int
+    nodes: tuple[NodeStatus, ...]
+
+
+def ring_status(survey: Survey, membership: Membership) -> RingStatus:
+    ring = survey.ring
+    nodes = tuple(_node_status(survey, membership, name) for name in ring.nodes)
+    return RingStatus(ring.cluster, ring.n, survey.r, survey.w, ring.partitions, nodes)
+
+
+def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatus:
+    transition, reply = membership.wish(name), survey.answers.get(name)
+    node = NodeStatus(
+        name=name,
+        address=str(survey.ring.nodes[name]),
+        zone=membership.zone(name),
+        state=survey.state(name),
+        # One node can list a new member before another has learned of the commit.
+        transition="joining" if transition == NOT_JOINED else transition,
+        responding=reply is not None,
+    )
+    if reply is None:
+        return node
+    return replace(
+        node,
+        version=survey.version(name),
+        uptime=reply["up_ms"] / 1000,
+        keys=reply["keys"],
+        hints=sum(reply["hints"].values()),
+        drained=bool(reply.get("draining")),
+    )
 
 
 def status_json(found: Survey, known: Membership, judged: Verdict) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -13,10 +12,11 @@ from dynamo.admin.buckets import (
     Properties,
     default_properties,
     describe_properties,
+    list_buckets,
     properties_json,
     property_text,
 )
-from dynamo.admin.usage import bucket_usage
+from dynamo.admin.changes import choose_contact, send_change
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, confirm
 from dynamo.cli.common.shared import (
@@ -117,9 +117,9 @@ def set_(
         raise click.UsageError(f"specify a property: --{', --'.join(NAMES)}, or --default")
     if both := [name for name in NAMES if NAMES[name] in wanted and name in defaults]:
         raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
-    at = choose_contact(shell.connection)
+    contact = choose_contact(shell.connection)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}
-    _tell(shell, send_change(shell.connection, at, reports.CHANGE_BUCKET, body))
+    _tell(shell, send_change(shell.connection, contact, reports.CHANGE_BUCKET, body))
 
 
 def _raw(name: str | bytes) -> bytes:
@@ -133,7 +133,7 @@ def _raw(name: str | bytes) -> bytes:
 @NAME
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
-    held = {bytes.fromhex(one["bucket"]): one for one in _all(shell)}
+    held = {bytes.fromhex(one["bucket"]): one for one in list_buckets(shell.connection)}
     _tell(shell, held.get(_raw(name)) or default_properties(_raw(name)))
 
 
@@ -153,10 +153,10 @@ def show_(shell: Shell, name: str | bytes) -> None:
 )
 def list_(shell: Shell, with_data: bool = False) -> None:
     """List the buckets that have properties, or all that hold data."""
-    held = _all(shell)
     if with_data:
-        _list_usage(shell, {bytes.fromhex(one["bucket"]): one for one in held})
+        _list_usage(shell)
         return
+    held = list_buckets(shell.connection)
     if shell.json:
         shell.emit({"buckets": [properties_json(one) for one in held]})
         return
@@ -168,13 +168,9 @@ def list_(shell: Shell, with_data: bool = False) -> None:
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
 
 
-def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
+def _list_usage(shell: Shell) -> None:
     with shell.progress_callback() as progress:
-        usage = bucket_usage(shell.connection, progress)
-    buckets: list[Properties] = [
-        {**held.get(name, default_properties(name)), **usage.get(name, {"keys": 0, "bytes": 0})}
-        for name in sorted({*held, *usage})
-    ]
+        buckets = list_buckets(shell.connection, usage=True, progress=progress)
     if shell.json:
         shell.emit({"buckets": [properties_json(one) for one in buckets]})
     elif buckets:
@@ -185,14 +181,6 @@ def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
         shell.print(show.table(("BUCKET", ">KEYS", ">SIZE", "PROPERTIES"), rows))
     else:
         shell.print("No bucket holds data or has properties.")
-
-
-def _all(shell: Shell) -> list[reports.Bucket]:
-    at = choose_contact(shell.connection)
-    found = shell.connection.transport.status(
-        {at.name: at.address}, reports.BUCKETS, shell.connection.query_timeout
-    ).get(at.name)
-    return found["buckets"] if found else []
 
 
 def _tell(shell: Shell, held: Properties) -> None:

@@ -7,15 +7,17 @@ import time
 import click
 
 from dynamo.admin.health.collect import collect_basic
-from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, Facts
-from dynamo.admin.health.verdict import Verdict, verdict
+from dynamo.admin.health.findings import HEALTHY
+from dynamo.admin.health.report import await_health
+from dynamo.admin.health.verdict import verdict
+from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.status import status_json
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.monitor.status import LEVEL_STYLES, print_verdict
 from dynamo.client.formatting import escaped
 
-POLL_S, WATCH_S = 0.25, 1.0
+WATCH_S = 1.0
 SAY_EVERY_S = 5.0
 
 
@@ -38,7 +40,7 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
         raise click.UsageError("--watch cannot be used with --wait or --json")
     if watch:
         _watch(shell)
-    facts, judged = _await(shell, wait or 0.0)
+    facts, judged = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
     if shell.json:
         shell.emit(
             {"healthy": judged.level == HEALTHY} | status_json(facts.found, facts.known, judged)
@@ -48,48 +50,30 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
     return exits.OK if judged.level == HEALTHY else exits.UNHEALTHY
 
 
-def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
-    """Poll until the ring is healthy or `wait` seconds pass, reporting problems meanwhile."""
-    deadline = time.monotonic() + wait
-    said, said_at = "", time.monotonic()
-    while True:
-        last = time.monotonic() + POLL_S >= deadline
-        judged = None
-        try:
-            facts = collect_basic(shell.connection)
-            judged = verdict(facts)
-            if judged.level == HEALTHY or last:
-                return facts, judged
-        except ConnectionError:
-            if last:  # still unreachable at the deadline
-                raise
-        now = _amiss(judged) if judged else "no node can be reached yet"
-        if now != said and (not said or time.monotonic() - said_at > SAY_EVERY_S):
-            shell.say(f"waiting: {escaped(now)}")
-            said, said_at = now, time.monotonic()
-        time.sleep(POLL_S)
+def _reason_printer(shell: Shell) -> ProgressCallback:
+    """Return a callback that prints the reason for waiting when it changes, at a limited rate."""
+    printed, printed_at = "", 0.0
 
+    def print_reason(progress: ProgressReport) -> None:
+        nonlocal printed, printed_at
+        is_due = not printed or time.monotonic() - printed_at > SAY_EVERY_S
+        if is_due and progress.step != printed:
+            shell.say(f"waiting: {escaped(progress.step)}")
+            printed, printed_at = progress.step, time.monotonic()
 
-def _amiss(judged: Verdict) -> str:
-    """Describe on one line why the ring is not healthy."""
-    if judged.level in (RECOVERING, CHANGING):
-        return "; ".join(judged.problems)
-    return "; ".join([judged.sentence.rstrip("."), *judged.problems])
+    return print_reason
 
 
 def _watch(shell: Shell) -> None:
-    said = ""
+    printed = None
     while True:
-        judged = None
         try:
-            judged = verdict(collect_basic(shell.connection))
-            now = f"{judged.level.upper()}: {'; '.join([judged.sentence, *judged.problems])}"
+            health = verdict(collect_basic(shell.connection))
+            level = (health.level.upper(), LEVEL_STYLES[health.level])
+            text = "; ".join([health.sentence, *health.problems])
         except ConnectionError as error:
-            now = f"UNREACHABLE: {error}"
-        if now != said:
-            said = now
-            level, _, rest = now.partition(":")
-            style = LEVEL_STYLES[judged.level] if judged else "bold red"
-            clock = time.strftime("%H:%M:%S ")
-            shell.print(show.text((clock, "dim"), (level, style), f":{rest}"))
+            level, text = ("UNREACHABLE", "bold red"), str(error)
+        if (level, text) != printed:
+            printed = level, text
+            shell.print(show.text((time.strftime("%H:%M:%S "), "dim"), level, f": {text}"))
         time.sleep(WATCH_S)

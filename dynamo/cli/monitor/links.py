@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.errors import Refused
+from dynamo.admin.changes import check_member
 from dynamo.admin.health.findings import Facts, Finding
 from dynamo.admin.health.link_checks import SLOW_MS, TIMES, speed, way
 from dynamo.admin.health.node_checks import links as cuts
@@ -19,7 +19,6 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import join_words
 
 NODES_MAX = 20  # larger rings show only the outliers
 NAME_CHARS = 24
@@ -58,9 +57,8 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     a slow link. `dynamo doctor` reports both and suggests fixes.
     """
     found = survey(shell.connection)
-    if unknown := [name for name in nodes if name not in found.ring.nodes]:
-        there = join_words(found.ring.nodes)
-        raise Refused(f"there is no member {unknown[0]!r}; members: {there}")
+    for name in nodes:
+        check_member(found.ring.nodes, name)
     facts = Facts(found, Membership({}, None, []))
     wrong = [*cuts(facts), *speed(facts)]
     if shell.json:

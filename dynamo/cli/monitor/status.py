@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 from dynamo.admin import suggest
+from dynamo.admin.changes import describe_change
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, RECOVERING
 from dynamo.admin.health.node_checks import settings

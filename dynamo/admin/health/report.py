@@ -1,0 +1,92 @@
+"""Wait for a ring to become healthy, and report its health to users of the admin API."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.health.collect import collect_basic
+from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, Facts
+from dynamo.admin.health.verdict import Verdict, verdict
+from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
+
+POLL_S = 0.25
+
+
+@dataclass(frozen=True)
+class HealthFinding:
+    """A problem that lowers the ring's health, and advice on how to fix it.
+
+    `nodes` names the nodes that it is about, and is empty if it concerns the ring as a whole.
+    `message` and `fix` are for people, and their wording may change.
+    """
+
+    level: str
+    message: str
+    fix: str
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class HealthReport:
+    """The health of a ring. The report is true if `ok` is.
+
+    `level` is that of the worst finding: "healthy", "changing", "recovering", "degraded" or
+    "critical". `findings` are sorted worst first.
+    """
+
+    level: str
+    summary: str
+    findings: tuple[HealthFinding, ...]
+
+    @property
+    def ok(self) -> bool:
+        """Whether the ring is healthy, so that a node can be restarted."""
+        return self.level == HEALTHY
+
+    def __bool__(self) -> bool:
+        return self.ok
+
+
+def health_report(health: Verdict) -> HealthReport:
+    findings = tuple(HealthFinding(x.level, x.told, x.fix, x.nodes) for x in health.findings)
+    return HealthReport(health.level, health.sentence, findings)
+
+
+def await_health(
+    connection: AdminConnection, wait_s: float, progress: ProgressCallback
+) -> tuple[Facts, Verdict]:
+    """Poll until the ring is healthy or `wait_s` seconds pass, and return the last result.
+
+    An unreachable ring is an error only in the last poll. `progress` receives the reason for
+    waiting.
+    """
+    deadline = time.monotonic() + wait_s
+
+    def poll() -> tuple[Facts, Verdict] | None:
+        is_last = time.monotonic() + POLL_S >= deadline
+        try:
+            facts = collect_basic(connection)
+        except ConnectionError:
+            if is_last:
+                raise
+            reason = "no node can be reached yet"
+        else:
+            health = verdict(facts)
+            if health.level == HEALTHY or is_last:
+                return facts, health
+            reason = _reason(health)
+        progress(ProgressReport(reason, 0, None))
+        return None
+
+    result = wait_until(poll, None, POLL_S)
+    assert result is not None, "the last poll returns a result or raises"
+    return result
+
+
+def _reason(health: Verdict) -> str:
+    """Describe on one line why the ring is not healthy."""
+    if health.level in (RECOVERING, CHANGING):
+        return "; ".join(health.problems)
+    return "; ".join([health.sentence.rstrip("."), *health.problems])
