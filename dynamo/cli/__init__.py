@@ -8,8 +8,9 @@
     bulk         many keys
     common       shared options and output
 
-Read `main` first (the command table and top-level error handling), then `common`, then any
-command. A command is imported when it is used.
+Read `command_table` and `group` (dispatch and error handling) first, then `common`, then any
+command. A command is imported when it is used. It parses arguments, calls the client,
+`dynamo.admin` or `dynamo.bulk`, and prints the result.
 """
 
 from __future__ import annotations

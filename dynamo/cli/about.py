@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from dynamo.cli.command_table import COMPLETE
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.main import COMPLETE
 from dynamo.cli.version import version as version  # its import path in 0.1.0
 
 _WHERE = {

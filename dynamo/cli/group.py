@@ -11,9 +11,9 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.cli.command_table import COMMANDS, COMPLETE, SECTIONS
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import CONTEXT, Verbs, error_json, sentence
-from dynamo.cli.main import COMMANDS, COMPLETE, SECTIONS
 from dynamo.client.formatting import escaped_lines
 
 

@@ -28,11 +28,12 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.suggest import shell_word
 from dynamo.admin.survey import Survey
+from dynamo.cli.command_table import COMMANDS, SECTIONS
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.progress import progress
 from dynamo.cli.common.shared import DURATION, command
 from dynamo.cli.group import cli
-from dynamo.cli.main import COMMANDS, SECTIONS, main
+from dynamo.cli.main import main
 from dynamo.cli.values.writing import parse_value
 from dynamo.client import errors
 from dynamo.client.causality.context import Context

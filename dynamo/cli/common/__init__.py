@@ -1,5 +1,4 @@
-"""Code shared by all commands: options, exit codes, output and node queries.
+"""Code shared by all commands: options, exit codes and output.
 
-Start with `shared` (the command decorator and `Shell`), then `show` (formatting) and `survey`
-(collecting the status of every node).
+Start with `shared` (the command decorator and `Shell`), then `show` (terminal output).
 """

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 import sys
 import textwrap
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
+from dynamo.client.parsing import parse_duration, parse_level
 
 if TYPE_CHECKING:
     from dynamo.admin.client import AdminClient
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
-UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 class Shell:
@@ -222,14 +221,10 @@ class Duration(show.ParamType):
     ) -> float:
         if isinstance(value, float):
             return value
-        found = re.fullmatch(r"(\d+(?:\.\d+)?|\.\d+)([a-z]*)", str(value))
-        if not found or found[2] not in UNITS_S or float(found[1]) <= 0:
-            self.fail(
-                f"{value!r} is not a positive duration: use a value such as 2, 500ms, 2s or 1m",
-                param,
-                ctx,
-            )
-        return float(found[1]) * UNITS_S[found[2]]
+        try:
+            return parse_duration(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 DURATION = Duration()
@@ -243,16 +238,10 @@ class Level(show.ParamType):
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> int | str:
-        word = str(value)
-        if word in ("one", "quorum", "all"):
-            return word
-        if not (word.isascii() and word.isdigit()) or int(word) < 1:
-            self.fail(
-                f"{word!r} is not a consistency level: use a positive number, quorum or all",
-                param,
-                ctx,
-            )
-        return int(word)
+        try:
+            return parse_level(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 class HelpFirst(click.Command):

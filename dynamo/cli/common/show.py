@@ -143,7 +143,7 @@ def notes(rows: Iterable[tuple[tuple[str, str], str]]) -> Table:
 
 
 def table(
-    columns: Sequence[str], rows: Iterable[Sequence[Any]], spare: Sequence[str] = ()
+    headers: Sequence[str], rows: Iterable[Sequence[Any]], spare: Sequence[str] = ()
 ) -> Table:
     """Build a borderless table. A column named ">NAME" is right-aligned; cells are str or Text.
 
@@ -151,4 +151,4 @@ def table(
     """
     from dynamo.cli.common import tables
 
-    return tables.table(columns, rows, spare)
+    return tables.table(headers, rows, spare, columns())

@@ -7,13 +7,13 @@ wrapped, widest column first. Next, optional columns are dropped. Words are spli
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
 from rich.table import Table
 from rich.text import Text
 
-from dynamo.cli.common import show
 from dynamo.client.formatting import escaped
 
 GAP = 2
@@ -42,15 +42,20 @@ class _Column:
         ]
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], spare: Sequence[str]) -> Table:
-    """See `show.table`."""
+def table(
+    columns: Sequence[str],
+    rows: Iterable[Sequence[Any]],
+    spare: Sequence[str],
+    width: int = sys.maxsize,
+) -> Table:
+    """Build a table that is at most `width` characters wide (see `show.table`)."""
     cells = [[x if isinstance(x, Text) else Text(escaped(str(x))) for x in row] for row in rows]
     made = [_Column(name, [row[at] for row in cells]) for at, name in enumerate(columns)]
     for name in spare:
-        if sum(column.least + GAP for column in made) - GAP <= show.columns():
+        if sum(column.least + GAP for column in made) - GAP <= width:
             break
         made = [column for column in made if column.name != name]
-    _fit(made, show.columns() - GAP * (len(made) - 1))
+    _fit(made, width - GAP * (len(made) - 1))
     found = Table(box=None, header_style="bold", pad_edge=False, padding=(0, GAP, 0, 0))
     for column in made:
         found.add_column(
