@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from dynamo.admin.errors import Refused
-from dynamo.bulk import records
+from dynamo.bulk import records, salvage
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.rollback import Advance, Saved, Selection
-from dynamo.cli.nodes import salvage
 from dynamo.client.api.raw import Stored
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import groups, spaces
