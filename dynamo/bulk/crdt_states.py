@@ -32,12 +32,12 @@ def _content(kind: int, store: Store) -> Hashable:
     return kind, convergent.value(State(kind, store=store), bytes)
 
 
-def is_absorbed(payload: bytes, held: Iterable[bytes]) -> bool:
+def is_absorbed(payload: bytes, stored: Iterable[bytes]) -> bool:
     """Whether a stored state already includes, or has removed, every change in `payload`."""
     if not is_state(payload):
         return False
     saved = convergent.decode(payload)
-    states = (convergent.decode(other) for other in held if is_state(other))
+    states = (convergent.decode(other) for other in stored if is_state(other))
     return any(
         convergent.encode(convergent.merge([state, saved])) == convergent.encode(state)
         for state in states
@@ -45,8 +45,8 @@ def is_absorbed(payload: bytes, held: Iterable[bytes]) -> bool:
     )
 
 
-def reissued(payload: bytes, held: Iterable[bytes], context: bytes) -> bytes:
-    """Return a saved state as new changes that supersede everything in `context` and `held`.
+def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
+    """Return a saved state as new changes that supersede everything in `context` and `stored`.
 
     Later states have removed the saved dots (T2), so any merge with one of them would undo a
     rollback that reused those dots. The new actors derive from the input: if two attempts are both
@@ -56,7 +56,7 @@ def reissued(payload: bytes, held: Iterable[bytes], context: bytes) -> bytes:
         return payload
     saved = convergent.decode(payload)
     known = convergent.both(saved.known, peek(context))
-    for other in filter(is_state, held):
+    for other in filter(is_state, stored):
         known = convergent.both(known, convergent.split_payload(other)[1])
     stem = blake2b(context + payload, digest_size=ACTOR_BYTES - 3).digest()
     # Actors keep their order, which breaks ties between the values of a register.

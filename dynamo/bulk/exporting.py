@@ -32,26 +32,26 @@ PAUSE_S = 0.2
 CHUNK_BYTES = 1 << 20
 
 
-class Counts:
-    """Export totals. `kept` counts the keys written by an earlier run."""
+class ExportTotals:
+    """Export totals. `resumed` counts the keys written by an earlier run."""
 
-    __slots__ = ("bytes", "kept", "keys", "siblings")
+    __slots__ = ("bytes", "keys", "resumed", "siblings")
 
     def __init__(self) -> None:
-        self.keys = self.siblings = self.bytes = self.kept = 0
+        self.keys = self.siblings = self.bytes = self.resumed = 0
 
 
-class Subject(NamedTuple):
+class ExportScope(NamedTuple):
     """The ring and key selection, which must match for a run to resume a file."""
 
     cluster: str
     tag: str  # distinguishes rings with the same name
     partitions: int
     match: bytes
-    rest: bool = False  # whether partial results are accepted
+    allows_partial: bool = False  # whether partial results are accepted
 
     def info(self) -> dict[str, Any]:
-        return ({"rest": True} if self.rest else {}) | {
+        return ({"rest": True} if self.allows_partial else {}) | {
             "cluster": self.cluster,
             "ring": self.tag,
             "partitions": self.partitions,
@@ -66,15 +66,15 @@ class _Siblings(msgspec.Struct):
 _siblings_of = msgspec.json.Decoder(_Siblings).decode
 
 
-class Target:
+class ExportFile:
     """FILE under construction."""
 
-    def __init__(self, path: Path, subject: Subject, counts: Counts) -> None:
+    def __init__(self, path: Path, scope: ExportScope, totals: ExportTotals) -> None:
         self.path = path
         self.partial = path.with_name(path.name + ".partial")
         self._info = path.with_name(path.name + ".partial.info")
-        self._subject = subject
-        self._counts = counts
+        self._scope = scope
+        self._totals = totals
         self._file: IO[bytes] | None = None
 
     def open(self, restart: bool) -> Position | None:
@@ -82,27 +82,27 @@ class Target:
         position = None
         if restart or not self.partial.exists():
             self.partial.unlink(missing_ok=True)
-            self._info.write_text(json.dumps(self._subject.info()) + "\n", "utf-8")
+            self._info.write_text(json.dumps(self._scope.info()) + "\n", "utf-8")
         else:
             self._check()
-            position = self._take_up()
+            position = self._resume()
         self._file = self.partial.open("ab", CHUNK_BYTES)
         return position
 
     def _check(self) -> None:
         """Refuse to resume a different export, which would leave an undetectable gap."""
         try:
-            found = json.loads(self._info.read_text("utf-8"))
+            saved = json.loads(self._info.read_text("utf-8"))
         except (OSError, ValueError):
-            found = None
-        wanted = self._subject.info()
-        whole = self._subject._replace(rest=False).info()
-        if found == wanted:
+            saved = None
+        wanted = self._scope.info()
+        whole = self._scope._replace(allows_partial=False).info()
+        if saved == wanted:
             return
-        if found == whole:
+        if saved == whole:
             self._info.write_text(json.dumps(wanted) + "\n", "utf-8")
             return
-        if found == whole | {"rest": True}:
+        if saved == whole | {"rest": True}:
             raise Refused(
                 f"{self.partial} was written with --r 1, so keys may be missing from it. Resume "
                 "with --r 1, or start over with --restart"
@@ -112,7 +112,7 @@ class Target:
             "or --prefix). Choose another FILE, or start over with --restart"
         )
 
-    def _take_up(self) -> Position | None:
+    def _resume(self) -> Position | None:
         """Cut off a line that was being written; count the others and find where the last is."""
         last, end = b"", 0
         with self.partial.open("r+b") as file:
@@ -121,22 +121,22 @@ class Target:
                     break
                 last, end = line, end + len(line)
                 try:
-                    self._counts.siblings += len(_siblings_of(line).siblings)
+                    self._totals.siblings += len(_siblings_of(line).siblings)
                 except msgspec.MsgspecError:
-                    raise self._damaged() from None
-                self._counts.keys += 1
+                    raise self._invalid_line() from None
+                self._totals.keys += 1
             file.truncate(end)
-        self._counts.bytes = end
-        self._counts.kept = self._counts.keys
+        self._totals.bytes = end
+        self._totals.resumed = self._totals.keys
         if not last:
             return None
         try:
-            skey = storage_key(record_of(last, b"").full, self._subject.partitions)
+            skey = storage_key(record_of(last, b"").full, self._scope.partitions)
         except BadLine:
-            raise self._damaged() from None
+            raise self._invalid_line() from None
         return partition_of_storage_key(skey), skey
 
-    def _damaged(self) -> Refused:
+    def _invalid_line(self) -> Refused:
         return Refused(f"{self.partial} contains an invalid line. Start over with --restart")
 
     def write(self, lines: bytes) -> None:
@@ -159,42 +159,42 @@ class Target:
             self._file.close()
 
 
-def pour(
+def export_keys(
     raw: Raw,
     walk: Walk,
     write: Callable[[bytes], Any],
-    counts: Counts,
-    told: Callable[[int], None],
-    waits: Callable[[DynamoError], None] = lambda error: None,
+    totals: ExportTotals,
+    advance: Callable[[int], None],
+    on_stall: Callable[[DynamoError], None] = lambda error: None,
 ) -> None:
     """Write a line for every key in the walk.
 
-    Calls `told` with the size of each batch, and `waits` with the first error of each stall.
+    Calls `advance` with the size of each batch, and `on_stall` with the first error of each stall.
     """
     while not walk.complete:
-        found = _fetch(raw, walk, waits)
+        rows = _fetch(raw, walk, on_stall)
         lines = []
-        for each in found:
-            context, values = each.answer.context, each.answer.values
-            counts.siblings += len(values)
+        for row in rows:
+            context, values = row.answer.context, row.answer.values
+            totals.siblings += len(values)
             ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
             lines.append(
                 line_of(
-                    each.full,
+                    row.full,
                     [value[m.VALUE_PAYLOAD] for value in values],
                     context,
                     ends_ms,
-                    bool(each.answer.identical),
+                    bool(row.answer.identical),
                 )
             )
         text = b"".join(lines)
         write(text)
-        counts.keys += len(found)
-        counts.bytes += len(text)
-        told(len(found))
+        totals.keys += len(rows)
+        totals.bytes += len(text)
+        advance(len(rows))
 
 
-def _fetch(raw: Raw, walk: Walk, waits: Callable[[DynamoError], None]) -> list[Found]:
+def _fetch(raw: Raw, walk: Walk, on_stall: Callable[[DynamoError], None]) -> list[Found]:
     """Fetch the next keys, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False
@@ -205,6 +205,6 @@ def _fetch(raw: Raw, walk: Walk, waits: Callable[[DynamoError], None]) -> list[F
             if not error.retryable or time.monotonic() >= give_up_s:
                 raise
             if not waiting:
-                waits(error)
+                on_stall(error)
             waiting = True
             time.sleep(PAUSE_S)

@@ -7,33 +7,33 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from dynamo.bulk.mapping import Mapper
+from dynamo.bulk.mapping import RecordMapper
 from dynamo.bulk.records import BadLine, Record, key_label
 from dynamo.datafiles import Row
 
-LINES_NAMED = 5  # line numbers reported per reason
+LINES_LISTED = 5  # line numbers reported per reason
 REASONS_MAX = 50  # reasons can contain field names, of which a file may have any number
 KEYS_BUFFERED = 1000
 DUPLICATE = "duplicate key"
 
 
-class Place(NamedTuple):
+class RecordPosition(NamedTuple):
     """The position of a record. A JSON array may have all its records on one line."""
 
     line: int
     record: int
 
 
-class Item(NamedTuple):
+class ImportItem(NamedTuple):
     """A record to store. `ttl_ms` counts from the time of the write."""
 
-    place: Place
+    position: RecordPosition
     record: Record
     size: int
     ttl_ms: int = 0
 
 
-class Skips:
+class RecordProblems:
     """Skipped or doubtful records by reason: their count, first lines and first explanation."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class Skips:
             reason, advice = "other", reason
         self.counts[reason] += 1
         lines = self.reasons.setdefault(reason, [])
-        if len(lines) < LINES_NAMED:
+        if len(lines) < LINES_LISTED:
             lines.append(line)
             self.examples.setdefault(reason, (record, advice))
 
@@ -57,25 +57,30 @@ class Skips:
         }
 
 
-class Intake:
+class ItemReader:
     """Reads items from `start` onwards. `read` counts the records, including invalid ones."""
 
     def __init__(
-        self, mapper: Mapper, start: Place, scratch: sqlite3.Connection, skips: Skips, doubts: Skips
+        self,
+        mapper: RecordMapper,
+        start: RecordPosition,
+        scratch: sqlite3.Connection,
+        skips: RecordProblems,
+        warnings: RecordProblems,
     ) -> None:
         self._mapper = mapper
-        self._start = self._place = start
+        self._start = self._position = start
         self._scratch = scratch
         self._keys: list[tuple[bytes, int, int]] = []
         self._skips = skips
-        self._doubts = doubts
+        self._warnings = warnings
         self.read = 0
         scratch.execute("CREATE TABLE seen (key BLOB, line INTEGER, record INTEGER)")
 
-    def items(self, rows: Iterable[Row]) -> Iterator[Item]:
+    def items(self, rows: Iterable[Row]) -> Iterator[ImportItem]:
         mapper, start = self._mapper, self._start
         for number, row in enumerate(rows, 1):
-            place = self._place = Place(row.line, number)
+            position = self._position = RecordPosition(row.line, number)
             if not mapper.dialect and type(row.value) is dict:
                 mapper.start(row.value, self._warn)
             if row.line < start.line or number < start.record or not mapper.selects(row.value):
@@ -86,14 +91,14 @@ class Intake:
                     raise BadLine(row.problem, row.warning)
                 record, ttl_ms = mapper.map(row.value, self._warn)
             except BadLine as error:
-                self._skips.add(error.reason, *place, error.advice)
+                self._skips.add(error.reason, *position, error.advice)
                 continue
             if row.warning:
                 self._warn(row.warning, "")
             self._keys.append((record.full[:4096], row.line, number))
             if len(self._keys) >= KEYS_BUFFERED:
                 self._flush()
-            yield Item(place, record, row.size, ttl_ms)
+            yield ImportItem(position, record, row.size, ttl_ms)
 
     def find_duplicates(self) -> None:
         """Report each record that repeats an earlier key."""
@@ -108,11 +113,11 @@ class Intake:
             """
         ):
             advice = f"{key_label(key)} is also on line {first:,}; records are applied in order"
-            self._doubts.add(DUPLICATE, line, record, advice)
+            self._warnings.add(DUPLICATE, line, record, advice)
 
     def _flush(self) -> None:
         keys, self._keys = self._keys, []
         self._scratch.executemany("INSERT INTO seen VALUES (?, ?, ?)", keys)
 
     def _warn(self, reason: str, advice: str) -> None:
-        self._doubts.add(reason, *self._place, advice)
+        self._warnings.add(reason, *self._position, advice)

@@ -24,7 +24,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 
 from dynamo.bulk.crdt_states import content, is_absorbed, is_state
-from dynamo.bulk.import_items import Item, Place, Skips
+from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
 from dynamo.bulk.records import EXPIRED, BadLine, Record, record_of
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
@@ -46,12 +46,12 @@ from dynamo.core.cluster.ring import split_key
 BATCH_LINES = 20_000
 BATCH_BYTES = 32 << 20
 TREND_MAX = 64  # how many keys it takes to switch between reading first and writing first
-PATIENCE_S = 30.0  # for the lines of one batch, from their first failure
+RETRY_S = 30.0  # for the lines of one batch, from their first failure
 PAUSE_S = 0.25
 # One call of the client: so long that a node may die and its successor take over within it.
 CALL_S, CALL_TRIES = 10.0, 12
 
-WRITTEN, THERE, KEPT = "written", "there", "kept"
+WRITTEN, PRESENT, NOT_RESTORED = "written", "there", "kept"
 _SIBLING = "stored as a sibling of an existing value"
 _REASONS: tuple[tuple[type[Exception], str], ...] = (
     (m.Malformed, "a value that cannot be stored"),
@@ -64,37 +64,37 @@ _REASONS: tuple[tuple[type[Exception], str], ...] = (
 )
 
 
-class Skipped(Exception):
+class SkippedRecord(Exception):
     """A line cannot be imported, and retrying would not help."""
 
 
-class Stuck(DynamoError):
+class ImportStalled(DynamoError):
     """The ring did not accept some lines before the retry deadline."""
 
 
-class Load:
+class Importer:
     """The state and results of one import."""
 
     def __init__(
-        self, raw: Raw, bucket: bytes = b"default", told: Callable[[int], None] | None = None
+        self, raw: Raw, bucket: bytes = b"default", advance: Callable[[int], None] | None = None
     ) -> None:
-        """`bucket` is the default bucket of `run`. `told` receives the size of each batch."""
+        """`bucket` is the default bucket of `run`. `advance` receives the size of each batch."""
         self._raw = raw
         self._bucket = bucket
-        self._told = told
+        self._advance = advance
         properties = raw.properties().items()
-        self._newest = {name for name, held in properties if held["conflicts"] == "newest"}
-        self._expiring = {name for name, held in properties if held["ttl_ms"]}
-        self._left: dict[Place, Item] = {}  # read, but not confirmed as stored
-        self._failed: dict[Place, Exception] = {}
-        self._queues: dict[bytes, deque[Item]] = {}  # the records of each key in progress
-        self._last: Place | None = None
-        self._unreadable: Exception | None = None
+        self._lww_buckets = {name for name, held in properties if held["conflicts"] == "newest"}
+        self._ttl_buckets = {name for name, held in properties if held["ttl_ms"]}
+        self._pending: dict[RecordPosition, ImportItem] = {}  # read, but not confirmed as stored
+        self._failed: dict[RecordPosition, Exception] = {}
+        self._queues: dict[bytes, deque[ImportItem]] = {}  # the records of each key in progress
+        self._last: RecordPosition | None = None
+        self._read_error: Exception | None = None
         self._trend = 0  # not negative while most keys are new
         self._retrying = False
         self._is_wrong_ring = False  # the ring was recreated, so no further line can be stored
         self.outcomes: Counter[str] = Counter()
-        self.skips, self.doubts = Skips(), Skips()
+        self.skips, self.warnings = RecordProblems(), RecordProblems()
         self.lines = 0
         self.same_cluster: bool | None = (
             None  # whether contexts are from this cluster, once that is known
@@ -104,28 +104,30 @@ class Load:
     @property
     def next_line(self) -> int | None:
         """The first line of the current batch that is not confirmed as stored."""
-        return min(self._left).line if self._left else None
+        return min(self._pending).line if self._pending else None
 
     @property
-    def resume_at(self) -> Place | None:
+    def resume_at(self) -> RecordPosition | None:
         """Where to continue after an interruption, or None if no record has been read."""
-        following = self._last and Place(self._last.line + 1, self._last.record + 1)
-        return min(self._left, default=following)
+        following = self._last and RecordPosition(self._last.line + 1, self._last.record + 1)
+        return min(self._pending, default=following)
 
     def run(self, lines: Iterator[tuple[int, bytes]]) -> None:
         """Import numbered lines of an export. Raises Stuck."""
 
-        def items() -> Iterator[Item]:
+        def items() -> Iterator[ImportItem]:
             for number, line in lines:
                 self.lines += 1
                 try:
-                    yield Item(Place(number, number), record_of(line, self._bucket), len(line))
+                    yield ImportItem(
+                        RecordPosition(number, number), record_of(line, self._bucket), len(line)
+                    )
                 except BadLine as error:
                     self.skips.add(error.reason, number)
 
         self.store(items(), may_block=True)
 
-    def store(self, items: Iterator[Item], may_block: bool = False) -> None:
+    def store(self, items: Iterator[ImportItem], may_block: bool = False) -> None:
         """Store all items. Raises Stuck, or the error of `items` once earlier items are stored.
 
         Items are parsed while requests are in flight, unless reading `may_block` and time them out.
@@ -133,33 +135,33 @@ class Load:
         while True:
             before, batch = self._last, self._batch(items)
             self._attempt(list(batch) if may_block else batch, retrying=False)
-            give_up_s = time.monotonic() + PATIENCE_S
-            while self._left:
+            give_up_s = time.monotonic() + RETRY_S
+            while self._pending:
                 if self._is_wrong_ring or time.monotonic() >= give_up_s:
-                    raise self._stuck()
+                    raise self._stalled_error()
                 time.sleep(PAUSE_S)
-                self._attempt(list(self._left.values()), retrying=True)
-            if self._unreadable is not None:
-                raise self._unreadable
+                self._attempt(list(self._pending.values()), retrying=True)
+            if self._read_error is not None:
+                raise self._read_error
             if self._last is before:
                 return
 
-    def _batch(self, items: Iterator[Item]) -> Iterator[Item]:
+    def _batch(self, items: Iterator[ImportItem]) -> Iterator[ImportItem]:
         count = size = 0
         try:
             for item in items:
-                self._left[item.place] = item
-                self._last = item.place
+                self._pending[item.position] = item
+                self._last = item.position
                 yield item
                 count, size = count + 1, size + item.size
                 if count >= BATCH_LINES or size >= BATCH_BYTES or self._failed:
                     break
         except (DynamoError, OSError) as error:
-            self._unreadable = error
-        if self._told is not None:
-            self._told(count)
+            self._read_error = error
+        if self._advance is not None:
+            self._advance(count)
 
-    def _attempt(self, items: Iterable[Item], retrying: bool) -> None:
+    def _attempt(self, items: Iterable[ImportItem], retrying: bool) -> None:
         """Try each item once. Items with the same key are stored in order."""
         self._retrying = retrying
         self._failed.clear()
@@ -176,7 +178,7 @@ class Load:
                 if self._is_wrong_ring:
                     return
 
-        self._raw.stream(flows(), _nothing_else)
+        self._raw.stream(flows(), _raise_error)
 
     def _drain(self, full: bytes) -> Flow[None]:
         """Store a key's queue. After a temporary error, it stays to hold back later items."""
@@ -186,51 +188,51 @@ class Load:
             try:
                 outcome = yield from self._store(item)
                 self.outcomes[outcome] += 1
-            except Skipped as error:
-                self.skips.add(str(error), *item.place)
+            except SkippedRecord as error:
+                self.skips.add(str(error), *item.position)
             except Exception as error:
                 self._is_wrong_ring |= isinstance(error, WrongRing)
                 if getattr(error, "retryable", False) or isinstance(error, WrongRing):
-                    self._failed[item.place] = error
+                    self._failed[item.position] = error
                     return
-                self.skips.add(_reason(error), *item.place, str(error))
-            del self._left[item.place]
+                self.skips.add(_reason(error), *item.position, str(error))
+            del self._pending[item.position]
         del self._queues[full]
 
-    def _stuck(self) -> Stuck:
+    def _stalled_error(self) -> ImportStalled:
         failed = self._failed
-        place = min(failed)
-        within = "" if self._is_wrong_ring else f" within {PATIENCE_S:g} s"
-        return Stuck(
-            f"could not store line {place.line:,} and {len(self._left) - 1:,} more{within}: "
-            f"{failed[place]}",
+        position = min(failed)
+        within = "" if self._is_wrong_ring else f" within {RETRY_S:g} s"
+        return ImportStalled(
+            f"could not store line {position.line:,} and {len(self._pending) - 1:,} more{within}: "
+            f"{failed[position]}",
             maybe_applied=any(getattr(e, "maybe_applied", False) for e in failed.values()),
         )
 
     # --- one record ---------------------------------------------------------------------------
 
-    def _store(self, item: Item) -> Flow[str]:
+    def _store(self, item: ImportItem) -> Flow[str]:
         """Compare a record with the ring, and write what is missing."""
         record = item.record
         payloads = unexpired(record, self._raw.wall_ms()) if record.ends_ms else record.payloads
         if not payloads:
-            raise Skipped(EXPIRED)
+            raise SkippedRecord(EXPIRED)
         if self._may_write_first(record) and (yield from self._create(item)):
             self._trend = min(self._trend + 1, TREND_MAX)
             return WRITTEN
-        held = yield from self._raw.read(record.full, item.size)
-        self._trend = max(-TREND_MAX, min(self._trend + (-1 if held.values else 1), TREND_MAX))
+        current = yield from self._raw.read(record.full, item.size)
+        self._trend = max(-TREND_MAX, min(self._trend + (-1 if current.values else 1), TREND_MAX))
         if not record.plain:
-            return (yield from self._merge(item, payloads, held))
+            return (yield from self._merge(item, payloads, current))
         wanted = Stored(payloads[0], record.ends_ms.get(payloads[0], 0))
-        by_default = not wanted.expires_ms and split_key(record.full)[0] in self._expiring
+        by_default = not wanted.expires_ms and split_key(record.full)[0] in self._ttl_buckets
         if not item.ttl_ms and (
-            wanted in held.values or (by_default and wanted.payload in held.payloads)
+            wanted in current.values or (by_default and wanted.payload in current.payloads)
         ):
-            return THERE
-        if len(held.values) > 1 and not held.identical:
-            raise Skipped("several values are there already")
-        yield from self._write(item, payloads[0], held.context)
+            return PRESENT
+        if len(current.values) > 1 and not current.identical:
+            raise SkippedRecord("several values are there already")
+        yield from self._write(item, payloads[0], current.context)
         return WRITTEN
 
     def _may_write_first(self, record: Record) -> bool:
@@ -239,35 +241,37 @@ class Load:
         return record.plain or (
             len(record.payloads) == 1
             and (self.same_cluster is False or not record.context)
-            and split_key(record.full)[0] not in self._newest
+            and split_key(record.full)[0] not in self._lww_buckets
         )
 
-    def _create(self, item: Item) -> Flow[bool]:
+    def _create(self, item: ImportItem) -> Flow[bool]:
         """Store a single value if its key does not exist, and return whether it did so."""
         (payload,) = item.record.payloads
-        answer = yield from self._write(item, payload, b"", m.IF_SAME)
-        if isinstance(answer, m.Conflict):
+        reply = yield from self._write(item, payload, b"", m.IF_SAME)
+        if isinstance(reply, m.Conflict):
             return False
-        if answer.values:  # the coordinator was stale, and another replica has the key
-            found = Held.of(answer).payloads
-            equal = set(found) == {payload}
-            if len(found) == 2 and (equal or (item.record.plain and not any(map(is_state, found)))):
-                yield from self._write(item, payload, answer.context)
+        if reply.values:  # the coordinator was stale, and another replica has the key
+            stored = Held.of(reply).payloads
+            equal = set(stored) == {payload}
+            if len(stored) == 2 and (
+                equal or (item.record.plain and not any(map(is_state, stored)))
+            ):
+                yield from self._write(item, payload, reply.context)
             else:
-                self._doubt(item, _SIBLING)
+                self._warn(item, _SIBLING)
         return True
 
-    def _merge(self, item: Item, payloads: list[bytes], held: Held) -> Flow[str]:
+    def _merge(self, item: ImportItem, payloads: list[bytes], current: Held) -> Flow[str]:
         """Add an exported line to the key without replacing newer data."""
-        record, stored = item.record, held.payloads
+        record, stored = item.record, current.payloads
         saved = Held.joined([Stored(payload) for payload in payloads])
         missing = list((Counter(payloads) - Counter(stored)).elements())
         missing = [payload for payload in missing if not is_absorbed(payload, stored)]
-        if not missing or (stored and split_key(record.full)[0] in self._newest):
-            if _contents(saved) <= _contents(held.values):
-                return THERE
-            self._doubt(item, "not restored, because the ring has newer data")
-            return KEPT
+        if not missing or (stored and split_key(record.full)[0] in self._lww_buckets):
+            if _contents(saved) <= _contents(current.values):
+                return PRESENT
+            self._warn(item, "not restored, because the ring has newer data")
+            return NOT_RESTORED
         for payload in reversed(missing):  # oldest first, which keeps the order of siblings
             yield from self._put(item, payload)
         if not stored:
@@ -278,15 +282,15 @@ class Load:
             if not is_absorbed(payload, after.payloads):
                 yield from self._put(item, payload)
         if _contents(after.values) - _contents(saved):
-            self._doubt(item, _SIBLING if len(after.values) > 1 else "merged with an existing CRDT")
+            self._warn(item, _SIBLING if len(after.values) > 1 else "merged with an existing CRDT")
         return WRITTEN
 
-    def _doubt(self, item: Item, reason: str) -> None:
-        self.doubts.add(reason, *item.place)
+    def _warn(self, item: ImportItem, reason: str) -> None:
+        self.warnings.add(reason, *item.position)
         if not item.record.plain:
             self.outdated = item.record.full
 
-    def _put(self, item: Item, payload: bytes) -> Flow[None]:
+    def _put(self, item: ImportItem, payload: bytes) -> Flow[None]:
         """Write one sibling, with the line's context if that is from this cluster."""
         if item.record.context and self.same_cluster is not False:
             try:
@@ -301,7 +305,7 @@ class Load:
         yield from self._write(item, payload, None)
 
     def _write(
-        self, item: Item, payload: bytes, context: bytes | None, flags: int = 0
+        self, item: ImportItem, payload: bytes, context: bytes | None, flags: int = 0
     ) -> Flow[m.WithValues]:
         record = item.record
         plain, end_ms = record.plain or record.identical, record.ends_ms.get(payload, 0)
@@ -319,7 +323,7 @@ def _contents(values: list[Stored]) -> Counter[object]:
     return Counter(content(value.payload) for value in values)
 
 
-def _nothing_else(full: bytes, value: None, error: Exception | None) -> None:
+def _raise_error(full: bytes, value: None, error: Exception | None) -> None:
     if error is not None:
         raise error  # no line's fault: the client was closed, or this program is wrong
 

@@ -46,7 +46,7 @@ class FieldOptions:
     bucket_given: bool = False
 
 
-class Mapper:
+class RecordMapper:
     """Maps the records of one file, whose first record determines the dialect."""
 
     def __init__(self, bucket: bytes, options: FieldOptions, tabular: bool = False) -> None:
@@ -136,8 +136,8 @@ class Mapper:
 
     def _dynamodb_ttl(self, fields: dict[str, Any]) -> int | Decimal | None:
         """Return the conventional TTL attribute. An export does not name the table's own."""
-        found = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
-        value: Any = fields[found] if found else None
+        name = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
+        value: Any = fields[name] if name else None
         is_number = type(value) is int or (type(value) is Decimal and value.is_finite())
         return value if is_number and TTL_S_MAX < value < UNIX_S_MAX else None
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo.bulk.crdt_states import content, is_state, reissued
-from dynamo.bulk.importing import PATIENCE_S, PAUSE_S
+from dynamo.bulk.importing import PAUSE_S, RETRY_S
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType
@@ -37,7 +37,7 @@ EXPIRY_SLACK_MS = 10_000
 Advance = Callable[[int], None]
 
 
-class Selection(NamedTuple):
+class KeySelection(NamedTuple):
     """A bucket or one of its groups, narrowed to a prefix or to single full keys.
 
     In a bucket, a prefix also selects groups by name.
@@ -59,7 +59,7 @@ class Selection(NamedTuple):
         return full in self.keys if self.keys else groups.matches(full, self.match)
 
 
-class Saved(NamedTuple):
+class SavedKey(NamedTuple):
     """A key's saved values, newest first."""
 
     values: list[Stored]
@@ -75,21 +75,21 @@ class Difference(NamedTuple):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Saved).decode
+_decode = msgspec.msgpack.Decoder(SavedKey).decode
 
 
-class Rollback:
+class Reverter:
     """One rollback. Reads use all replicas if `all_up`, and a quorum after any failure."""
 
     def __init__(
-        self, raw: Raw, scratch: sqlite3.Connection, selection: Selection, all_up: bool
+        self, raw: Raw, scratch: sqlite3.Connection, selection: KeySelection, all_up: bool
     ) -> None:
         self._raw = raw
         self._db = scratch
         self._selection = selection
         self._r: Level = "all" if all_up else "quorum"
         properties = raw.properties().get(selection.bucket)
-        self._newest = properties is not None and properties["conflicts"] == "newest"
+        self._last_write_wins = properties is not None and properties["conflicts"] == "newest"
         self._typed = properties is not None and properties["type"] is not None
         self._stalled_s: float | None = None
         self.changed = 0
@@ -101,20 +101,20 @@ class Rollback:
             """
         )
 
-    def save(self, full: bytes, saved: Saved) -> bool:
+    def save(self, full: bytes, saved: SavedKey) -> bool:
         """Record a key's saved state. Returns False if it already has one."""
         ends = [value.expires_ms for value in saved.values]
         row = full, max(ends) if all(ends) else None, _encode(saved)
         return self._db.execute("INSERT OR IGNORE INTO saved VALUES (?, ?, ?)", row).rowcount > 0
 
-    def _saved(self, full: bytes) -> Saved | None:
+    def _saved(self, full: bytes) -> SavedKey | None:
         """Return the values that the key should have now, or None if it was not saved."""
         row = self._db.execute("SELECT state FROM saved WHERE key = ?", (full,)).fetchone()
         if row is None:
             return None
         saved = _decode(row[0])
         values = Held.joined(self._unexpired(saved.values))
-        return Saved(values[:1] if self._newest else values, saved.identical)
+        return SavedKey(values[:1] if self._last_write_wins else values, saved.identical)
 
     def _unexpired(self, values: list[Stored]) -> list[Stored]:
         return [x for x in values if not x.expires_ms or x.expires_ms > self._raw.wall_ms()]
@@ -124,10 +124,10 @@ class Rollback:
     def compare(self, advance: Advance, slack_ms: int = 0) -> Counter[str]:
         """Compare the ring with the saved state, and return the number of keys by action."""
         self._db.execute("DELETE FROM plan")
-        for full, held in self._live():
+        for full, current in self._live():
             if (saved := self._saved(full)) is None:
                 action = NEW
-            elif self._matches(saved, held, slack_ms):
+            elif self._matches(saved, current, slack_ms):
                 action = SAME
             else:
                 action = OVERWRITE if saved.values else EXPIRE
@@ -140,19 +140,21 @@ class Rollback:
         )
         return Counter(dict(self._db.execute("SELECT action, count(*) FROM plan GROUP BY action")))
 
-    def _matches(self, saved: Saved, held: Held, slack_ms: int = 0) -> bool:
-        values = self._unexpired(held.values)
-        if len(values) != len(saved.values) or (values[1:] and saved.identical != held.identical):
+    def _matches(self, saved: SavedKey, current: Held, slack_ms: int = 0) -> bool:
+        values = self._unexpired(current.values)
+        if len(values) != len(saved.values) or (
+            values[1:] and saved.identical != current.identical
+        ):
             return False
         if values == saved.values:
             return True
-        left = [(content(payload), end_ms) for payload, end_ms in sorted(values)]
+        unmatched = [(content(payload), end_ms) for payload, end_ms in sorted(values)]
         for payload, end_ms in sorted(saved.values):
             wanted = content(payload)
-            found = [x for x in left if x[0] == wanted and abs(x[1] - end_ms) <= slack_ms]
-            if not found:
+            equal = [x for x in unmatched if x[0] == wanted and abs(x[1] - end_ms) <= slack_ms]
+            if not equal:
                 return False
-            left.remove(found[0])
+            unmatched.remove(equal[0])
         return True
 
     def _live(self) -> Iterator[tuple[bytes, Held]]:
@@ -163,21 +165,21 @@ class Rollback:
         while keys if selection.keys else not walk.complete:
             try:
                 if keys:
-                    found = [(keys[-1], raw.run(raw.read(keys[-1], 0, self._r)))]
+                    rows = [(keys[-1], raw.run(raw.read(keys[-1], 0, self._r)))]
                     keys.pop()
                 else:
-                    found = [(each.full, Held.of(each.answer)) for each in raw.fetch(walk)]
+                    rows = [(each.full, Held.of(each.answer)) for each in raw.fetch(walk)]
             except DynamoError as error:
                 self._wait(error)
                 walk = raw.walk(selection.match, walk.position, self._r)
             else:
                 self._stalled_s = None
-                yield from (each for each in found if each[1].values)
+                yield from (each for each in rows if each[1].values)
 
     def _wait(self, error: DynamoError) -> None:
         """Pause before a retry, or raise the error if it is permanent or has lasted too long."""
         self._stalled_s = self._stalled_s or time.monotonic()
-        if not error.retryable or time.monotonic() - self._stalled_s >= PATIENCE_S:
+        if not error.retryable or time.monotonic() - self._stalled_s >= RETRY_S:
             raise error
         self._r = "quorum"
         time.sleep(PAUSE_S)
@@ -227,33 +229,33 @@ class Rollback:
 
     def _revert(self, full: bytes) -> Flow[bool]:
         """Return a key to its saved state, and return whether that took a write."""
-        saved = self._saved(full) or Saved([])
+        saved = self._saved(full) or SavedKey([])
         size = sum(len(value.payload) for value in saved.values)
         for _ in range(ROUNDS):
-            held = yield from self._raw.read(full, size, self._r)
-            if self._matches(saved, held):
+            current = yield from self._raw.read(full, size, self._r)
+            if self._matches(saved, current):
                 return False
-            if (yield from self._replace(full, saved, held)):
+            if (yield from self._replace(full, saved, current)):
                 return True
         return False
 
-    def _replace(self, full: bytes, saved: Saved, held: Held) -> Flow[bool]:
-        """Replace the versions in `held`. Returns False if another write came first."""
+    def _replace(self, full: bytes, saved: SavedKey, current: Held) -> Flow[bool]:
+        """Replace the versions in `current`. Returns False if another write came first."""
         # Oldest first keeps the order of siblings. A plain value cannot be added to a CRDT.
         ordered = sorted(saved.values, key=lambda value: not is_state(value.payload))[::-1]
-        values = [Stored(reissued(x, held.payloads, held.context), end) for x, end in ordered]
+        values = [Stored(reissued(x, current.payloads, current.context), end) for x, end in ordered]
         first, *others = values or [_DELETION]
-        context, plain = held.context, saved.identical
+        context, plain = current.context, saved.identical
         try:
-            answer = yield from self._put_if_same(full, first, context, plain)
+            reply = yield from self._put_if_same(full, first, context, plain)
         except WrongType:
             if self._typed:
                 raise  # the bucket would still refuse the value after a delete
-            answer = yield from self._put_if_same(full, _DELETION, context, False)
-            if isinstance(answer, m.PutOk):
-                context = answer.context
-                answer = yield from self._put_if_same(full, first, context, plain)
-        if isinstance(answer, m.Conflict):
+            reply = yield from self._put_if_same(full, _DELETION, context, False)
+            if isinstance(reply, m.PutOk):
+                context = reply.context
+                reply = yield from self._put_if_same(full, first, context, plain)
+        if isinstance(reply, m.Conflict):
             return False
         for payload, end_ms in others:
             yield from self._raw.put(full, payload, context, 0, plain, end_ms, m.NO_TTL)
@@ -264,7 +266,7 @@ class Rollback:
     ) -> Flow[m.WithValues]:
         flags = m.DELETE if value is _DELETION else m.NO_TTL
         put = full, value.payload, context, 0, plain, value.expires_ms
-        answer = yield from self._raw.put(*put, flags | m.IF_SAME)
-        if isinstance(answer, m.Conflict) and answer.context == context:
-            answer = yield from self._raw.put(*put, flags)  # a 0.1.0 node ignores IF_SAME
-        return answer
+        reply = yield from self._raw.put(*put, flags | m.IF_SAME)
+        if isinstance(reply, m.Conflict) and reply.context == context:
+            reply = yield from self._raw.put(*put, flags)  # a 0.1.0 node ignores IF_SAME
+        return reply

@@ -12,7 +12,7 @@ import msgspec
 from dynamo.admin.errors import Refused
 from dynamo.bulk import records, salvage
 from dynamo.bulk.crdt_states import content
-from dynamo.bulk.rollback import Advance, Saved, Selection
+from dynamo.bulk.rollback import Advance, KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import groups, spaces
@@ -26,17 +26,17 @@ from dynamo.server.backup import BackupError, read_note
 if TYPE_CHECKING:
     from dynamo.storage.offline import SalvageReader
 
-BUCKETS_NAMED = 1_000
+BUCKETS_LISTED = 1_000
 
 
-class Source:
+class RollbackSource:
     """A backup directory, an export file, or "-" for an export on stdin.
 
     After `read`, `gaps` explains why keys may be missing, and `buckets` names its buckets: the
-    selected one and the first `BUCKETS_NAMED`. `more_buckets` is true if it has others too.
+    selected one and the first `BUCKETS_LISTED`. `more_buckets` is true if it has others too.
     """
 
-    def __init__(self, name: str, selection: Selection, size_max: int) -> None:
+    def __init__(self, name: str, selection: KeySelection, size_max: int) -> None:
         self._size_max = size_max
         self._name = name
         self._selection = selection
@@ -49,19 +49,19 @@ class Source:
     def skipped_buckets(self) -> list[bytes]:
         return sorted(self.buckets - {self._selection.bucket})
 
-    def read(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
+    def read(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         """Yield the selected keys. Raises Refused if the source is invalid."""
         is_backup = self._name != "-" and Path(self._name).is_dir()
         return self._backup(advance) if is_backup else self._export(advance)
 
     def _selects(self, full: bytes) -> bool:
         bucket = groups.split(full).bucket
-        if len(self.buckets) < BUCKETS_NAMED or bucket == self._selection.bucket:
+        if len(self.buckets) < BUCKETS_LISTED or bucket == self._selection.bucket:
             self.buckets.add(bucket)
         self.more_buckets |= bucket not in self.buckets
         return self._selection.includes(full)
 
-    def _export(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
+    def _export(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         if self._name.endswith(".partial"):
             self.gaps.append("the export did not finish")
         with open_records(self._name, ReadOptions(record_size_max=self._size_max)) as rows:
@@ -77,7 +77,7 @@ class Source:
                         values = records.values_of(row.value)
                         for value in values:
                             content(value.payload)  # validates a CRDT state
-                        yield full, Saved(values, row.value.get("identical") is True)
+                        yield full, SavedKey(values, row.value.get("identical") is True)
                 except (records.BadLine, Malformed) as error:
                     raise Refused(
                         f"line {row.line:,} of {self._name} is not a valid export line ({error}); "
@@ -85,34 +85,38 @@ class Source:
                         hint=row.warning or "Use a backup, or a file from `dynamo export`",
                     ) from None
 
-    def _backup(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
-        stores, counts = salvage.stores_in(Path(self._name)), salvage.Counts()
+    def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
+        stores, totals = salvage.find_stores(Path(self._name)), salvage.SalvageTotals()
         with suppress(BackupError):  # a stopped node's directory has no note
             self.taken_ms = max(read_note(path.parent)["wall_ms"] for path in stores.values())
-        with salvage.reading(stores, None, False) as remains:
-            if len({store.identity.get("cluster") for store in remains.values()}) > 1:
+        with salvage.open_stores(stores, None, False) as readers:
+            if len({store.identity.get("cluster") for store in readers.values()}) > 1:
                 raise Refused(f"{self._name} holds the data of more than one ring: specify one")
-            names = {store.identity.get("node", "") for store in remains.values()}
-            self._check_replicas(remains, names)
-            for full, values, _ in salvage.keys_of(remains, counts, False, advance, self.taken_ms):
+            names = {store.identity.get("node", "") for store in readers.values()}
+            self._check_replicas(readers, names)
+            for full, values, _ in salvage.merged_keys(
+                readers, totals, False, advance, self.taken_ms
+            ):
                 if self._selects(full):
                     stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
-                    yield full, Saved(stored, dvv.are_identical(values))
-            if counts.rotten or any(store.gaps or store.is_partial for store in remains.values()):
+                    yield full, SavedKey(stored, dvv.are_identical(values))
+            if totals.corrupt_keys or any(
+                store.gaps or store.is_partial for store in readers.values()
+            ):
                 self.gaps.append("part of the backup is unreadable")
 
-    def _check_replicas(self, remains: Mapping[str, SalvageReader], present: set[str]) -> None:
+    def _check_replicas(self, readers: Mapping[str, SalvageReader], present: set[str]) -> None:
         """Note partitions whose absent replicas could have formed a write quorum on their own."""
         owners: dict[bytes, Ownership] = {}
-        for store in remains.values():
+        for store in readers.values():
             for key, row in store.rows(spaces.RING):
                 if key.startswith(b"r/"):
-                    register = KINDS["r"].parse(msgspec.msgpack.decode(row))
-                    owners[key] = max(register, owners.get(key, register))
+                    ownership = KINDS["r"].parse(msgspec.msgpack.decode(row))
+                    owners[key] = max(ownership, owners.get(key, ownership))
         lacking: set[str] = set()
-        for register in owners.values():
-            absent = set(register.readers) - present
-            if len(absent) > len(register.readers) // 2:
+        for ownership in owners.values():
+            absent = set(ownership.readers) - present
+            if len(absent) > len(ownership.readers) // 2:
                 lacking |= absent
         if lacking:
             self.gaps.append(

@@ -36,21 +36,21 @@ if TYPE_CHECKING:
     from dynamo.storage.offline import SalvageReader
 
 CORRECTED_BYTES_MAX = 16_384  # above that, looking for a flipped bit takes a second and more
-_FORMER = (".before-", ".part")  # of directories that a node has no more, or not yet
+_INACTIVE = (".before-", ".part")  # of directories that a node has no more, or not yet
 _SECRET = "cluster.secret"
 
-Found = tuple[bytes, dvv.Clock]  # storage key, and what a row says of it
+ClockRow = tuple[bytes, dvv.Clock]  # storage key, and what a row says of it
 
 
-class Counts:
+class SalvageTotals:
     """Totals of recovered and skipped data."""
 
     def __init__(self) -> None:
-        self.keys = self.siblings = self.bytes = self.aside = 0
-        self.rotten: list[bytes] = []  # full keys
+        self.keys = self.siblings = self.bytes = self.quarantined = 0
+        self.corrupt_keys: list[bytes] = []  # full keys
 
 
-def stores_in(directory: Path) -> dict[str, Path]:
+def find_stores(directory: Path) -> dict[str, Path]:
     """Find the data directories in `directory`, keyed by node name."""
     from dynamo.storage.offline import is_store
 
@@ -59,22 +59,22 @@ def stores_in(directory: Path) -> dict[str, Path]:
     for path in (directory, directory / "data"):
         if is_store(path):
             return {directory.resolve().name: path}
-    found = {}
+    stores = {}
     for child in sorted(directory.iterdir()):
-        if not any(word in child.name for word in _FORMER):
+        if not any(word in child.name for word in _INACTIVE):
             within = [path for path in (child, child / "data") if is_store(path)]
             if within:
-                found[child.name] = within[0]
-    if not found:
+                stores[child.name] = within[0]
+    if not stores:
         raise ConfigurationError(
             f"{directory} contains no node data: specify the data_dir from a node's configuration "
             "file, or a backup"
         )
-    return found
+    return stores
 
 
 @contextmanager
-def reading(
+def open_stores(
     stores: Mapping[str, Path], near: Path | None, older: bool
 ) -> Iterator[dict[str, SalvageReader]]:
     """Open the stores, keeping temporary files under `near`."""
@@ -83,96 +83,104 @@ def reading(
 
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
-    draft = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", dir=near))
+    scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", dir=near))
     try:
         with ExitStack() as stack:
             yield {
-                name: stack.enter_context(SalvageReader(path, draft / name, older))
+                name: stack.enter_context(SalvageReader(path, scratch / name, older))
                 for name, path in stores.items()
             }
     except StoreLocked as error:
-        held = str(error).partition(". ")[0]
+        reason = str(error).partition(". ")[0]
         raise Refused(
-            f"{held}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`"
+            f"{reason}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`"
         ) from None
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
+        shutil.rmtree(scratch, ignore_errors=True)
 
 
 # --- lines ----------------------------------------------------------------------------------------
 
 
-class _Origin(NamedTuple):
+class _RingSettings(NamedTuple):
     """The ring settings needed to export keys as the ring itself would."""
 
     secret: bytes
     properties: Mapping[str, Properties]
 
 
-def lines_of(
-    remains: Mapping[str, SalvageReader], counts: Counts, aside: bool, told: Any
+def export_lines(
+    readers: Mapping[str, SalvageReader], totals: SalvageTotals, aside: bool, advance: Any
 ) -> Iterator[bytes]:
-    """Yield a line for every key with a value, reporting rows read to `told`."""
-    for full, values, context in keys_of(remains, counts, aside, told):
+    """Yield a line for every key with a value, reporting rows read to `advance`."""
+    for full, values, context in merged_keys(readers, totals, aside, advance):
         payloads, ends = [x[dvv.PAYLOAD] for x in values], [x[dvv.EXPIRES_MS] for x in values]
         line = line_of(full, payloads, context, ends, dvv.are_identical(values))
-        counts.keys += 1
-        counts.siblings += len(values)
-        counts.bytes += len(line)
+        totals.keys += 1
+        totals.siblings += len(values)
+        totals.bytes += len(line)
         yield line
 
 
-def keys_of(
-    remains: Mapping[str, SalvageReader],
-    counts: Counts,
+def merged_keys(
+    readers: Mapping[str, SalvageReader],
+    totals: SalvageTotals,
     aside: bool,
-    told: Callable[[int], None],
+    advance: Callable[[int], None],
     at_ms: int | None = None,
 ) -> Iterator[tuple[bytes, list[dvv.Value], bytes]]:
     """Yield each full key with its context and the values that are live at `at_ms`, or now."""
-    origin = _origin(remains)
+    settings = _ring_settings(readers)
     rows = heapq.merge(
         *(
-            _rows(store, space, counts, aside, told)
-            for store in remains.values()
+            _rows(store, space, totals, aside, advance)
+            for store in readers.values()
             for space in (spaces.OBJECTS, spaces.HINTS, spaces.QUARANTINE, spaces.ASIDE)
         ),
         key=itemgetter(0),
     )
-    for skey, found in groupby(rows, itemgetter(0)):
+    for skey, key_rows in groupby(rows, itemgetter(0)):
         clock: dvv.Clock = []
-        for _, known in found:
-            clock = dvv.merge(clock, known)
+        for _, row_clock in key_rows:
+            clock = dvv.merge(clock, row_clock)
         full = skey_key(skey)
-        if values := _shown(remains, origin, full, clock, at_ms or int(time.time() * 1000)):
-            yield full, values, seal(origin.secret, full, clock) if origin.secret else b""
+        if values := _visible_values(
+            readers, settings, full, clock, at_ms or int(time.time() * 1000)
+        ):
+            yield full, values, seal(settings.secret, full, clock) if settings.secret else b""
 
 
-def _shown(
-    remains: Mapping[str, SalvageReader], origin: _Origin, full: bytes, clock: dvv.Clock, at_ms: int
+def _visible_values(
+    readers: Mapping[str, SalvageReader],
+    settings: _RingSettings,
+    full: bytes,
+    clock: dvv.Clock,
+    at_ms: int,
 ) -> list[dvv.Value]:
     """The values that a reader of the ring would see."""
     ids = dvv.ids_of(clock)
-    dead: list[bytes] = []
+    superseded_ids: list[bytes] = []
     if len(ids) > 1:
-        stores = remains.values()
-        dead = [x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)]
-    is_newest = properties_of(origin.properties, full).conflicts == NEWEST
-    return (newest.shown if is_newest else dvv.live)(clock, at_ms, dead)
+        stores = readers.values()
+        superseded_ids = [
+            x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)
+        ]
+    is_newest = properties_of(settings.properties, full).conflicts == NEWEST
+    return (newest.shown if is_newest else dvv.live)(clock, at_ms, superseded_ids)
 
 
 def _rows(
-    store: SalvageReader, space: int, counts: Counts, aside: bool, told: Any
-) -> Iterator[Found]:
+    store: SalvageReader, space: int, totals: SalvageTotals, aside: bool, advance: Any
+) -> Iterator[ClockRow]:
     """Yield the decoded rows of a storage space in order."""
     for skey, record in store.rows(space):
-        told(1)
+        advance(1)
         if space == spaces.ASIDE and not aside:
-            counts.aside += 1
+            totals.quarantined += 1
             continue
         body = record[CHECK_BYTES:] if intact(skey, record) else _corrected(skey, record)
         if body is None:
-            counts.rotten.append(skey_key(skey))
+            totals.corrupt_keys.append(skey_key(skey))
             continue
         clock = _clock(body)
         if clock is not None:
@@ -205,10 +213,10 @@ def _corrected(skey: bytes, record: bytes) -> bytes | None:
     return None
 
 
-def _origin(remains: Mapping[str, SalvageReader]) -> _Origin:
+def _ring_settings(readers: Mapping[str, SalvageReader]) -> _RingSettings:
     known: dict[str, Properties] = {}
     secret = b""
-    for store in remains.values():
+    for store in readers.values():
         for key, row in store.rows(spaces.RING):
             if key.startswith(b"p/"):
                 with suppress(Malformed, ValueError, msgspec.MsgspecError):
@@ -216,7 +224,7 @@ def _origin(remains: Mapping[str, SalvageReader]) -> _Origin:
                     name = key[2:].decode()
                     known[name] = max(item, known.get(name, item))
         secret = secret or _secret_of(store)
-    return _Origin(secret, known)
+    return _RingSettings(secret, known)
 
 
 def _secret_of(store: SalvageReader) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dynamo.bulk.rollback import Rollback, Saved, Selection
+from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.blocking import Client
 from dynamo.client.api.raw import Held, Raw
@@ -60,11 +60,11 @@ def _restore_keys(kv: Client, saved: dict[bytes, Held]) -> None:
     new = current.keys() - saved.keys()
     raw.stream(((x, raw.put(x, b"", current[x].context, flags=DELETE)) for x in new), _raise_error)
     for bucket in {groups.split(x).bucket for x in saved if saved[x] != current.get(x)}:
-        selection = Selection(bucket)
+        selection = KeySelection(bucket)
         with scratch_database() as scratch:
-            run = Rollback(raw, scratch, selection, all_up=True)
+            run = Reverter(raw, scratch, selection, all_up=True)
             for full in filter(selection.includes, saved):
-                run.save(full, Saved(saved[full].values, saved[full].identical))
+                run.save(full, SavedKey(saved[full].values, saved[full].identical))
             run.compare(lambda _: None)
             run.apply(False, lambda _: None)
 

@@ -251,16 +251,16 @@ def test_groups_survive_export_and_import(kv, capsys):
 
 def test_the_resume_command_keeps_every_option(kv, capsys, monkeypatch):
     Path("-it's.json").write_text(json.dumps([{"a b": at} for at in range(30)]))
-    real = importing.Load._store
+    real = importing.Importer._store
 
     def interrupted(self, item):
-        if item.place.record == 25:
+        if item.position.record == 25:
             raise KeyboardInterrupt
         return real(self, item)
 
     with monkeypatch.context() as patch:
         patch.setattr(importing, "BATCH_LINES", 10)
-        patch.setattr(importing.Load, "_store", interrupted)
+        patch.setattr(importing.Importer, "_store", interrupted)
         argv = "import", "-b", "my shop", "--key", "a b", "--", "-it's.json"
         _, report = run_text(capsys, *argv, code=exits.INTERRUPTED)
     monkeypatch.setenv("DYNAMO_URL", "invalid")

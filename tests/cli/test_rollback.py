@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo.bulk.rollback import Rollback, Saved, Selection
+from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
 from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits
 from dynamo.client.api.raw import Held, Raw
@@ -66,14 +66,14 @@ def snapshot(kv):
     raw = Raw(kv)
     walk, saved = raw.walk(r="all"), {}
     while not walk.complete:
-        saved |= {x.full: Saved(*Held.of(x.answer)[1:]) for x in raw.fetch(walk)}
+        saved |= {x.full: SavedKey(*Held.of(x.answer)[1:]) for x in raw.fetch(walk)}
     return saved
 
 
 def roll_back(kv, saved):
     """Return the number of keys changed, and the keys that still differ."""
     with scratch_database() as scratch:
-        run = Rollback(Raw(kv), scratch, Selection(b"default"), all_up=True)
+        run = Reverter(Raw(kv), scratch, KeySelection(b"default"), all_up=True)
         for full, values in saved.items():
             run.save(full, values)
         run.compare(lambda _: None)
@@ -238,9 +238,9 @@ class TestCommand:
         assert state(kv) == before
 
     def test_keys_changed_by_concurrent_writers_are_listed(self, kv, capsys, monkeypatch):
-        real = Rollback.apply
+        real = Reverter.apply
         with monkeypatch.context() as patch:
-            patch.setattr(Rollback, "apply", lambda *given: (real(*given), kv.put("same", "bad")))
+            patch.setattr(Reverter, "apply", lambda *given: (real(*given), kv.put("same", "bad")))
             out, err = run_text(capsys, "rollback", "f", "--yes", code=exits.CONFLICT)
         assert out.endswith("\n\nsame  has another value or expiry\n")
         run_text(capsys, *shlex.split(err.splitlines()[-1])[1:])

@@ -330,7 +330,7 @@ def test_full_disk_is_reported_and_leaves_no_files(
 def test_the_summary_counts_ranges_that_it_does_not_list(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ranges = [("n1", offline.Missing(OBJECTS, None, None))] * (command.NAMED_MAX + 2)
+    ranges = [("n1", offline.Missing(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
     missing = command._Missing(rows=9, places=ranges, uncounted=[], older=0, any=True)
-    command._say(Shell(False, None, None), command.Counts(), missing, None)
+    command._say(Shell(False, None, None), command.SalvageTotals(), missing, None)
     assert "and 2 more ranges" in capsys.readouterr().err

@@ -23,8 +23,8 @@ import dynamo
 from dynamo._compat.legacy import count_lines, numbered
 from dynamo.admin.errors import Refused
 from dynamo.bulk import exporting, importing
-from dynamo.bulk.exporting import Counts, Subject, Target, pour
-from dynamo.bulk.importing import Load, Stuck
+from dynamo.bulk.exporting import ExportFile, ExportScope, ExportTotals, export_keys
+from dynamo.bulk.importing import Importer, ImportStalled
 from dynamo.bulk.records import BadLine, line_of, record_of
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
@@ -186,11 +186,11 @@ def sim() -> Iterator[SimRing]:
         yield sim
 
 
-def load_of(kv: dynamo.Client) -> Load:
-    return Load(Raw(kv), b"default", lambda lines: None)
+def load_of(kv: dynamo.Client) -> Importer:
+    return Importer(Raw(kv), b"default", lambda lines: None)
 
 
-def take(kv: dynamo.Client, *lines: bytes | dict[str, Any]) -> Load:
+def take(kv: dynamo.Client, *lines: bytes | dict[str, Any]) -> Importer:
     load = load_of(kv)
     raw = [line if isinstance(line, bytes) else json.dumps(line).encode() for line in lines]
     load.run(iter(enumerate(raw, 1)))
@@ -203,7 +203,7 @@ def exported(
     """Return all exported lines, in order."""
     out = io.BytesIO()
     raw = Raw(kv)
-    pour(raw, raw.walk(match), out.write, Counts(), lambda keys: None, waits)
+    export_keys(raw, raw.walk(match), out.write, ExportTotals(), lambda keys: None, waits)
     return out.getvalue().splitlines(keepends=True)
 
 
@@ -315,19 +315,19 @@ def test_an_interrupted_import_of_siblings_is_completed(sim, monkeypatch):
             kv.put("cart", value, context=None)
         lines = exported(kv)
         kv.delete("cart", context=kv.read("cart").context)
-        real, puts = Load._put, []
+        real, puts = Importer._put, []
 
-        def dying(self: Load, record: Any, one: bytes) -> Any:
+        def dying(self: Importer, record: Any, one: bytes) -> Any:
             if puts:
                 raise KeyboardInterrupt
             puts.append(one)
             return real(self, record, one)
 
-        monkeypatch.setattr(Load, "_put", dying)
+        monkeypatch.setattr(Importer, "_put", dying)
         with pytest.raises(KeyboardInterrupt):
             take(kv, *lines)
         assert len(kv.read("cart").siblings) == 1
-        monkeypatch.setattr(Load, "_put", real)
+        monkeypatch.setattr(Importer, "_put", real)
         take(kv, *lines)
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
 
@@ -398,13 +398,13 @@ def failing_puts(monkeypatch: pytest.MonkeyPatch, error: Exception, applied: boo
     real = Raw.put
     failures: list[bytes] = []
 
-    def put(self: Raw, full: bytes, *rest: Any) -> Any:
+    def put(self: Raw, full: bytes, *allows_partial: Any) -> Any:
         if len(failures) < times:
             failures.append(full)
             if applied:
-                yield from real(self, full, *rest)
+                yield from real(self, full, *allows_partial)
             raise error
-        return (yield from real(self, full, *rest))
+        return (yield from real(self, full, *allows_partial))
 
     monkeypatch.setattr(Raw, "put", put)
     monkeypatch.setattr(importing.time, "sleep", lambda seconds: None)
@@ -436,10 +436,12 @@ def test_import_gives_up_on_an_unavailable_ring_and_reports_the_line(sim, monkey
     with sim.client() as kv:
         take(kv, {"key": "first", "value": 1})
         failing_puts(monkeypatch, QuorumUnavailable("too few"), False, 1 << 30)
-        monkeypatch.setattr(importing, "PATIENCE_S", 0.0)
+        monkeypatch.setattr(importing, "RETRY_S", 0.0)
         load = load_of(kv)
         load._trend = -importing.TREND_MAX  # read first, as in a repeated import
-        with pytest.raises(Stuck, match="could not store line 5 and 1 more within 0 s: too few"):
+        with pytest.raises(
+            ImportStalled, match="could not store line 5 and 1 more within 0 s: too few"
+        ):
             load.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
                            (6, b'{"key":"b","value":1}')]))  # fmt: skip
         assert load.next_line == 5
@@ -448,12 +450,12 @@ def test_import_gives_up_on_an_unavailable_ring_and_reports_the_line(sim, monkey
 
 # --- export files ---------------------------------------------------------------------------------
 
-SUBJECT = Subject("shop", "tag", 64, b"")
+SUBJECT = ExportScope("shop", "tag", 64, b"")
 
 
-def target(path: Path, subject: Subject = SUBJECT) -> tuple[Target, Counts]:
-    counts = Counts()
-    return Target(path / "out.jsonl", subject, counts), counts
+def target(path: Path, subject: ExportScope = SUBJECT) -> tuple[ExportFile, ExportTotals]:
+    counts = ExportTotals()
+    return ExportFile(path / "out.jsonl", subject, counts), counts
 
 
 def test_export_file_appears_only_when_complete(tmp_path):
@@ -476,7 +478,7 @@ def test_partial_export_resumes_after_its_last_complete_line(tmp_path):
     position = again.open(False)
     assert position is not None
     assert position[1].endswith(b"\x01b2")
-    assert (counts.keys, counts.kept, counts.siblings, counts.bytes) == (3, 3, 6, len(whole))
+    assert (counts.keys, counts.resumed, counts.siblings, counts.bytes) == (3, 3, 6, len(whole))
     again.finish()
     assert again.path.read_bytes() == whole
 
@@ -496,9 +498,9 @@ def test_partial_export_without_a_complete_line_restarts(tmp_path):
 @pytest.mark.parametrize(
     "other",
     [
-        Subject("shop", "tag", 32, b""),
-        Subject("else", "tag", 64, b""),
-        Subject("shop", "other", 64, b""),
+        ExportScope("shop", "tag", 32, b""),
+        ExportScope("else", "tag", 64, b""),
+        ExportScope("shop", "other", 64, b""),
     ],
 )
 def test_partial_file_of_another_export_is_not_resumed(tmp_path, other):
@@ -526,7 +528,7 @@ def test_partial_file_not_written_by_export_is_not_resumed(tmp_path):
 
 
 def test_export_that_skipped_nodes_is_not_resumed_as_a_full_export(tmp_path):
-    rest = SUBJECT._replace(rest=True)
+    rest = SUBJECT._replace(allows_partial=True)
     for subject in (SUBJECT, rest, rest):  # a full export may be resumed as a partial one
         made, _ = target(tmp_path, subject)
         made.open(False)
@@ -707,19 +709,19 @@ class TestCommands:
         file = tmp_path / "f"
         lines = [json.dumps({"key": f"cut:{i}", "value": i}) for i in range(100)]
         file.write_text("\n".join(lines) + "\n")
-        real, begun = Load._store, []
+        real, begun = Importer._store, []
 
-        def interrupted(self: Load, record: Any) -> Any:
+        def interrupted(self: Importer, record: Any) -> Any:
             begun.append(1)
             if len(begun) == 60:
                 raise KeyboardInterrupt
             return real(self, record)
 
         monkeypatch.setattr(importing, "BATCH_LINES", 20)
-        monkeypatch.setattr(Load, "_store", interrupted)
+        monkeypatch.setattr(Importer, "_store", interrupted)
         _, err = run(capsys, "import", str(file), code=exits.INTERRUPTED)
         assert f"dynamo import {file} --from-line 41" in err
-        monkeypatch.setattr(Load, "_store", real)
+        monkeypatch.setattr(Importer, "_store", real)
         told = run_json(capsys, "import", str(file), "--from-line", "41")
         assert told["written"] + told["already_there"] == 60
         assert run_json(capsys, "import", str(file))["already_there"] == 100
@@ -789,7 +791,7 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
     with dynamo.local(nodes=5, durability="memory") as ring:
         monkeypatch.setenv("DYNAMO_URL", ring.url)
         with monkeypatch.context() as patch:
-            patch.setattr(Load, "_store", dying(Load._store, 700, lambda: ring.kill("n2")))
+            patch.setattr(Importer, "_store", dying(Importer._store, 700, lambda: ring.kill("n2")))
             assert run_json(capsys, "import", str(source))["written"] == 2_000
         with ring.client(timeout=10) as kv:
             fill(kv)
@@ -812,7 +814,7 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
     with dynamo.local(nodes=3, durability="memory") as ring:
         monkeypatch.setenv("DYNAMO_URL", ring.url)
         with monkeypatch.context() as patch:
-            patch.setattr(Load, "_store", dying(Load._store, 900, lambda: ring.kill("n3")))
+            patch.setattr(Importer, "_store", dying(Importer._store, 900, lambda: ring.kill("n3")))
             assert run_json(capsys, "import", str(out))["written"] == len(lines)
         ring.start("n3")
         assert run_json(capsys, "import", str(out))["already_there"] == len(lines)
@@ -839,7 +841,7 @@ def test_city_dataset_round_trips_while_nodes_crash(capsys, tmp_path, monkeypatc
         half = len(cities) // 2
         began_s = time.monotonic()
         with monkeypatch.context() as patch:
-            patch.setattr(Load, "_store", dying(Load._store, half, lambda: ring.kill("n2")))
+            patch.setattr(Importer, "_store", dying(Importer._store, half, lambda: ring.kill("n2")))
             assert run_json(capsys, "import", str(source))["written"] == len(cities)
         imported_s = time.monotonic()
         ring.start("n2")

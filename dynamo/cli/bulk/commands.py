@@ -184,7 +184,7 @@ def export(
     represent are wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
     """
-    from dynamo.bulk.exporting import Counts, Subject, Target
+    from dynamo.bulk.exporting import ExportFile, ExportScope, ExportTotals
     from dynamo.client.api.raw import Raw
 
     ring = shell.connection.ring()
@@ -192,7 +192,7 @@ def export(
     tag = Raw(shell.connection.client(timeout=shell.timeout or 5.0)).tag()
     r = _level(shell, r)
     rest = r in (1, "one")
-    subject, counts = Subject(ring.cluster, tag, ring.partitions, match, rest), Counts()
+    subject, counts = ExportScope(ring.cluster, tag, ring.partitions, match, rest), ExportTotals()
     words = [file] if file != STDIO else []
     partial = suggest.command("export", *words, prefix=suggest.key(prefix) if prefix else None, r=1)
     what_is_left = "" if rest else partial
@@ -207,10 +207,10 @@ def export(
         return exits.OK
     if Path(file).is_dir():
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
-    target = Target(Path(file), subject, counts)
+    target = ExportFile(Path(file), subject, counts)
     position = target.open(restart)
-    if counts.kept:
-        shell.say(f"{target.partial} already has {plural(counts.kept, 'key')}; resuming.")
+    if counts.resumed:
+        shell.say(f"{target.partial} already has {plural(counts.resumed, 'key')}; resuming.")
     try:
         walk = _pour(shell, match, position, target.write, counts, r, what_is_left)
     except BaseException as error:
@@ -224,7 +224,7 @@ def export(
         raise
     target.finish()
     _end_export(shell, counts, file, walk)
-    if rest and counts.kept:
+    if rest and counts.resumed:
         shell.say(
             "Part of this file comes from an earlier run, which may have skipped other nodes."
         )
@@ -253,7 +253,7 @@ def _pour(
     what_is_left: str,
 ) -> Walk:
     """Write all lines. `what_is_left` is the command to suggest for a partial export."""
-    from dynamo.bulk.exporting import STALL_S, pour
+    from dynamo.bulk.exporting import STALL_S, export_keys
     from dynamo.client.api.raw import Raw
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
@@ -272,7 +272,7 @@ def _pour(
             bar.advance(keys)
 
         try:
-            pour(raw, walk, write, counts, told, waits)
+            export_keys(raw, walk, write, counts, told, waits)
         except ScanUnavailable as error:
             error.hint = (
                 f"To export from the available nodes: {what_is_left}" if what_is_left else None
@@ -290,7 +290,7 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
             "keys": counts.keys,
             "siblings": counts.siblings,
             "bytes": counts.bytes,
-            "resumed": counts.kept,
+            "resumed": counts.resumed,
             "skipped": {},
         }
         if walk.missing:

@@ -13,9 +13,9 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
 from dynamo.bulk import importing, records
-from dynamo.bulk.import_items import Intake, Item, Place, Skips
-from dynamo.bulk.importing import KEPT, THERE, WRITTEN, Load, Stuck
-from dynamo.bulk.mapping import FieldOptions, Mapper, field_list
+from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
+from dynamo.bulk.importing import NOT_RESTORED, PRESENT, WRITTEN, Importer, ImportStalled
+from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
 from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
@@ -120,10 +120,10 @@ def import_(
     reading = replace(reading, key=options.key or ("key",))
     with open_records(file, reading) as source, scratch_database() as scratch:
         _check_columns(shell, source, reading, bool(options.key))
-        mapper = Mapper(name.encode(), options, source.table is not None)
-        start = Place(from_line or 1, from_record or 1)
+        mapper = RecordMapper(name.encode(), options, source.table is not None)
+        start = RecordPosition(from_line or 1, from_record or 1)
         run = _Run(shell, file, source, mapper)
-        intake = Intake(mapper, start, scratch, run.skips, run.doubts)
+        intake = ItemReader(mapper, start, scratch, run.skips, run.warnings)
         return run.preview(intake) if dry_run else run.store(intake, start)
 
 
@@ -149,13 +149,13 @@ def _check_columns(shell: Shell, source: Records, reading: ReadOptions, key_give
 class _Run:
     """One import or dry run, and its report."""
 
-    def __init__(self, shell: Shell, file: str, source: Records, mapper: Mapper) -> None:
+    def __init__(self, shell: Shell, file: str, source: Records, mapper: RecordMapper) -> None:
         self._shell = shell
         self._file = file
         self._source = source
         self._mapper = mapper
         self._unit = "line" if source.format == "jsonl" else "record"
-        self.skips, self.doubts = Skips(), Skips()
+        self.skips, self.warnings = RecordProblems(), RecordProblems()
 
     def _rows(self, bar: ProgressDisplay) -> Iterator[Row]:
         for count, row in enumerate(self._source, 1):
@@ -165,12 +165,12 @@ class _Run:
                     bar.rename(f"read {share:.0%} of the file, records")
                 bar.advance(PROGRESS_ROWS)
 
-    def preview(self, intake: Intake) -> int:
-        shell, first = self._shell, list[Item]()
+    def preview(self, intake: ItemReader) -> int:
+        shell, first = self._shell, list[ImportItem]()
         with shell.progress(None, "records read") as bar:
             for item in intake.items(self._rows(bar)):
                 if not importing.unexpired(item.record, int(time.time() * 1000)):
-                    self.skips.add(records.EXPIRED, *item.place)
+                    self.skips.add(records.EXPIRED, *item.position)
                 elif len(first) < PREVIEWED:
                     first.append(item)
             intake.find_duplicates()
@@ -182,21 +182,21 @@ class _Run:
         shell.say("Dry run: nothing was written.")
         return exits.FAILED if self.skips.counts else exits.OK
 
-    def store(self, intake: Intake, start: Place) -> int:
+    def store(self, intake: ItemReader, start: RecordPosition) -> int:
         shell, code, stopped = self._shell, exits.OK, ""
         timeout = shell.timeout or importing.CALL_S
-        load = Load(Raw(shell.connection.client(timeout=timeout, tries=importing.CALL_TRIES)))
-        load.skips, load.doubts = self.skips, self.doubts
+        load = Importer(Raw(shell.connection.client(timeout=timeout, tries=importing.CALL_TRIES)))
+        load.skips, load.warnings = self.skips, self.warnings
         with shell.progress(None, "records read") as bar:
             try:
                 load.store(intake.items(self._rows(bar)), may_block=self._source.share is None)
             except KeyboardInterrupt:
                 code, stopped = exits.INTERRUPTED, "Interrupted"
-            except (Stuck, DataFileError, OSError) as error:
+            except (ImportStalled, DataFileError, OSError) as error:
                 code, stopped = exits.FAILED, str(error)
             if code != exits.INTERRUPTED:
                 intake.find_duplicates()
-        written, there, kept = (load.outcomes[each] for each in (WRITTEN, THERE, KEPT))
+        written, there, kept = (load.outcomes[each] for each in (WRITTEN, PRESENT, NOT_RESTORED))
         resume = load.resume_at or start
         by_record = self._source.format == "json" or start.record > 1
         again = repeat_command(
@@ -220,8 +220,8 @@ class _Run:
             shell.say(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {again}")
         return code or (exits.FAILED if self.skips.counts else exits.OK)
 
-    def _report(self, intake: Intake, result: dict[str, Any], summary: str) -> None:
-        shell, skips, doubts = self._shell, self.skips, self.doubts
+    def _report(self, intake: ItemReader, result: dict[str, Any], summary: str) -> None:
+        shell, skips, doubts = self._shell, self.skips, self.warnings
         for name in sorted(self._mapper.unseen):
             doubts.add(
                 f"no record has the field {name!r}", 1, 1, "check the spelling in the options"
@@ -244,7 +244,7 @@ class _Run:
             shell.say("Warnings:")
             self._list(doubts)
 
-    def _list(self, found: Skips) -> None:
+    def _list(self, found: RecordProblems) -> None:
         previous = ""
         for reason, lines in found.reasons.items():
             count, (record, advice) = found.counts[reason], found.examples[reason]
@@ -256,7 +256,7 @@ class _Run:
             previous = advice
 
 
-def _values(item: Item) -> Iterator[tuple[object, float | None]]:
+def _values(item: ImportItem) -> Iterator[tuple[object, float | None]]:
     """Yield each value as a client would read it, and the seconds until it expires."""
     for payload in item.record.payloads:
         end_ms = item.record.ends_ms.get(payload)
@@ -265,19 +265,19 @@ def _values(item: Item) -> Iterator[tuple[object, float | None]]:
             yield LenientCoder().decode("", payload), ttl_s or None
 
 
-def _preview_rows(item: Item) -> Iterator[tuple[str, ...]]:
+def _preview_rows(item: ImportItem) -> Iterator[tuple[str, ...]]:
     full = item.record.full
     names = key_text(groups.split(full).bucket), value_text(records.key_label(full), 200)
     for value, ttl_s in _values(item):
         expires = f"in {duration_text(ttl_s)}" if ttl_s else "-"
         # repr distinguishes "7" from 7, and a datetime from its text.
-        yield str(item.place.line), *names, expires, value_text(repr(value), 400)
+        yield str(item.position.line), *names, expires, value_text(repr(value), 400)
 
 
-def _preview_json(item: Item) -> dict[str, object]:
+def _preview_json(item: ImportItem) -> dict[str, object]:
     values = list(_values(item))
     return {
-        "line": item.place.line,
+        "line": item.position.line,
         "bucket": key_json(groups.split(item.record.full).bucket),
         "key": records.key_field(item.record.full),
         "siblings": [value_json(value) for value, _ in values],

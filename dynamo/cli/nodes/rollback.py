@@ -19,10 +19,10 @@ from dynamo.bulk.rollback import (
     NEW,
     OVERWRITE,
     SAME,
-    Rollback,
-    Selection,
+    KeySelection,
+    Reverter,
 )
-from dynamo.bulk.rollback_source import Source
+from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
@@ -99,16 +99,18 @@ def rollback(
         raise click.UsageError("--prefix must be text")
     place = shell.bucket(bucket)
     name, fulls = place.name, frozenset(map(place._full, keys))
-    selection = Selection(
+    selection = KeySelection(
         name.encode(), os.fsencode(prefix or ""), fulls, os.fsencode(shell.group or "")
     )
-    saved = Source(source, selection, max_record_mb << 20 if max_record_mb else RECORD_SIZE_MAX)
+    saved = RollbackSource(
+        source, selection, max_record_mb << 20 if max_record_mb else RECORD_SIZE_MAX
+    )
     all_up = _all_up(shell)
     raw = Raw(
         shell.connection.client(timeout=shell.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
     )
     with scratch_database() as scratch:
-        run = Rollback(raw, scratch, selection, all_up)
+        run = Reverter(raw, scratch, selection, all_up)
         _load(shell, run, saved, selection, delete_new)
         with shell.progress(None, "keys compared") as bar:
             counts = run.compare(bar.advance)
@@ -140,7 +142,7 @@ def _all_up(shell: Shell) -> bool:
 
 
 def _load(
-    shell: Shell, run: Rollback, source: Source, selection: Selection, delete_new: bool
+    shell: Shell, run: Reverter, source: RollbackSource, selection: KeySelection, delete_new: bool
 ) -> None:
     """Read the whole source before anything is written, and refuse one that looks wrong."""
     found = False
@@ -174,7 +176,7 @@ def _changes(counts: Counter[str], delete_new: bool) -> int:
 
 
 def _preview(
-    shell: Shell, bucket: str, source: Source, counts: Counter[str], delete_new: bool
+    shell: Shell, bucket: str, source: RollbackSource, counts: Counter[str], delete_new: bool
 ) -> dict[str, int]:
     deleted, kept = (counts[NEW], 0) if delete_new else (0, counts[NEW])
     rows = [
@@ -195,7 +197,7 @@ def _preview(
     return {what: count for what, count, _ in rows}
 
 
-def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
+def _apply(shell: Shell, run: Reverter, total: int, delete_new: bool) -> int:
     """Write the changes, and return the number of keys that still differ."""
     try:
         with shell.progress(total, "keys rolled back") as bar:
@@ -211,12 +213,12 @@ def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
         raise
 
 
-def _scope(selection: Selection) -> str:
+def _scope(selection: KeySelection) -> str:
     which = "selected" if selection.group or selection.prefix or selection.keys else "saved"
     return f"{which} keys of bucket {key_text(selection.bucket)}"
 
 
-def _warn_of_skipped_buckets(shell: Shell, source: Source) -> None:
+def _warn_of_skipped_buckets(shell: Shell, source: RollbackSource) -> None:
     if names := [*map(key_text, source.skipped_buckets)]:
         shell.say(
             f"Skipped other buckets in the source: {', '.join(names)}"
@@ -225,7 +227,7 @@ def _warn_of_skipped_buckets(shell: Shell, source: Source) -> None:
 
 
 def _report(
-    shell: Shell, run: Rollback, head: dict[str, object], left: int, delete_new: bool, scope: str
+    shell: Shell, run: Reverter, head: dict[str, object], left: int, delete_new: bool, scope: str
 ) -> None:
     listed = list(islice(run.differences(delete_new), KEYS_LISTED))
     if shell.json:

@@ -12,7 +12,7 @@ import click
 
 from dynamo.admin.errors import Refused
 from dynamo.bulk.records import key_field, key_label
-from dynamo.bulk.salvage import Counts, lines_of, reading, stores_in
+from dynamo.bulk.salvage import SalvageTotals, export_lines, find_stores, open_stores
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import join_words, key_json, key_text, plural, size_text
@@ -23,7 +23,7 @@ from dynamo.core.cluster.ring import split_key
 if TYPE_CHECKING:
     from dynamo.storage.offline import Missing, SalvageReader
 
-NAMED_MAX = 5  # ranges and keys that are named, of each kind
+LISTED_MAX = 5  # ranges and keys that are named, of each kind
 _KINDS = {
     spaces.OBJECTS: "keys",
     spaces.HINTS: "writes for other nodes",
@@ -67,13 +67,13 @@ def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside
 
     If some data is unreadable, reports its extent on stderr and exits with 5.
     """
-    stores = stores_in(directory)
+    stores = find_stores(directory)
     if into is not None:
         return _make(shell, stores, into, older)
-    counts = Counts()
-    with reading(stores, None, older) as remains:
+    counts = SalvageTotals()
+    with open_stores(stores, None, older) as remains:
         with shell.progress(sum(each.count for each in remains.values()), "rows read") as bar:
-            for line in lines_of(remains, counts, aside, bar.advance):
+            for line in export_lines(remains, counts, aside, bar.advance):
                 sys.stdout.buffer.write(line)
             sys.stdout.buffer.flush()
         return _tell(shell, remains, counts, None)
@@ -95,8 +95,8 @@ def _make(shell: Shell, stores: Mapping[str, Path], into: Path, older: bool) -> 
     if path.resolve() in target.resolve().parents:
         raise Refused(f"{into} is inside the source directory, which must not be modified")
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    counts = Counts()
-    with reading(stores, target.parent, older) as remains:
+    counts = SalvageTotals()
+    with open_stores(stores, target.parent, older) as remains:
         store = remains[name]
         with shell.progress(store.count, "rows written") as bar:
             made = store.write(target, bar.advance)
@@ -129,7 +129,7 @@ class _Missing(NamedTuple):
 
 
 def _tell(
-    shell: Shell, remains: Mapping[str, SalvageReader], counts: Counts, into: Path | None
+    shell: Shell, remains: Mapping[str, SalvageReader], counts: SalvageTotals, into: Path | None
 ) -> int:
     """Report the recovered and missing data, and return the exit code."""
     missing = _Missing.of(remains)
@@ -138,10 +138,10 @@ def _tell(
         print(told, file=sys.stdout if into else sys.stderr, flush=True)
     else:
         _say(shell, counts, missing, into)
-    return exits.UNHEALTHY if missing.any or counts.rotten else exits.OK
+    return exits.UNHEALTHY if missing.any or counts.corrupt_keys else exits.OK
 
 
-def _as_json(counts: Counts, missing: _Missing, into: Path | None) -> dict[str, Any]:
+def _as_json(counts: SalvageTotals, missing: _Missing, into: Path | None) -> dict[str, Any]:
     return {
         "into": str(into) if into else None,
         "keys": counts.keys,
@@ -157,14 +157,14 @@ def _as_json(counts: Counts, missing: _Missing, into: Path | None) -> dict[str, 
             }
             for name, place in missing.places
         ],
-        "damaged_keys": [_key_json(b"...." + full) for full in counts.rotten],
+        "damaged_keys": [_key_json(b"...." + full) for full in counts.corrupt_keys],
         "uncounted": missing.uncounted,
         "older": missing.older,
-        "aside": counts.aside,
+        "aside": counts.quarantined,
     }
 
 
-def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> None:
+def _say(shell: Shell, counts: SalvageTotals, missing: _Missing, into: Path | None) -> None:
     keys = plural(counts.keys, "key")
     if into is not None:
         shell.say(f"{into} holds the {keys} that could be read.")
@@ -173,15 +173,15 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
         shell.say(f"{keys}{siblings}, {size_text(counts.bytes)}.")
     if missing.rows or missing.places:
         shell.say(f"{plural(missing.rows, 'row')} could not be read.")
-    for name, place in missing.places[:NAMED_MAX]:
+    for name, place in missing.places[:LISTED_MAX]:
         ends = " ... ".join(_key_text(key) for key in (place.after, place.before))
         shell.say(f"  {_KINDS[place.space]} on {name}, in ring order: {ends}")
-    if len(missing.places) > NAMED_MAX:
-        shell.say(f"  and {len(missing.places) - NAMED_MAX:,} more ranges")
-    if counts.rotten:
-        named = [_key_text(b"...." + full) for full in counts.rotten[:NAMED_MAX]]
-        more = ", ..." if len(counts.rotten) > NAMED_MAX else ""
-        rows = plural(len(counts.rotten), "row")
+    if len(missing.places) > LISTED_MAX:
+        shell.say(f"  and {len(missing.places) - LISTED_MAX:,} more ranges")
+    if counts.corrupt_keys:
+        named = [_key_text(b"...." + full) for full in counts.corrupt_keys[:LISTED_MAX]]
+        more = ", ..." if len(counts.corrupt_keys) > LISTED_MAX else ""
+        rows = plural(len(counts.corrupt_keys), "row")
         shell.say(f"{rows} failed checksum verification: {', '.join(named)}{more}")
     for name in missing.uncounted:
         shell.say(
@@ -192,8 +192,8 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
         shell.say(
             f"An earlier version is available for {plural(missing.older, 'row')}: see --older."
         )
-    if counts.aside:
-        shell.say(f"{plural(counts.aside, 'row')} had been set aside: see --aside.")
+    if counts.quarantined:
+        shell.say(f"{plural(counts.quarantined, 'row')} had been set aside: see --aside.")
     if into is not None:
         shell.say(
             "\n"
