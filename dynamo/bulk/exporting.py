@@ -11,22 +11,28 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 import msgspec
 
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import BadLine, line_of, record_of
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.errors import DynamoError
+from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.cluster.ring import storage_key
+from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage.synced import sync
 
+CALL_S, CALL_TRIES = 5.0, 6
 STALL_S = 30.0  # how long to retry while too few replicas respond
 PAUSE_S = 0.2
 CHUNK_BYTES = 1 << 20
@@ -67,7 +73,7 @@ _siblings_of = msgspec.json.Decoder(_Siblings).decode
 
 
 class ExportFile:
-    """FILE under construction."""
+    """The output file, which is FILE.partial until `finish` is called."""
 
     def __init__(self, path: Path, scope: ExportScope, totals: ExportTotals) -> None:
         self.path = path
@@ -113,7 +119,7 @@ class ExportFile:
         )
 
     def _resume(self) -> Position | None:
-        """Cut off a line that was being written; count the others and find where the last is."""
+        """Remove an incomplete last line, count the others, and return the last position."""
         last, end = b"", 0
         with self.partial.open("r+b") as file:
             for line in file:
@@ -159,12 +165,72 @@ class ExportFile:
             self._file.close()
 
 
+class ExportJob:
+    """One export of all buckets, or of a bucket or prefix. With r=1, it accepts partial results."""
+
+    def __init__(
+        self,
+        connection: AdminConnection,
+        bucket: str | None,
+        prefix: str | bytes | None,
+        r: Level | None,
+    ) -> None:
+        ring = connection.ring()
+        match = _match(connection, bucket, prefix)
+        self._raw = Raw(connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES))
+        self._r = r
+        self._position: Position | None = None
+        self._complete = False
+        tag = self._raw.tag()
+        self.scope = ExportScope(ring.cluster, tag, ring.partitions, match, r in (1, "one"))
+        self.totals = ExportTotals()
+
+    @contextmanager
+    def open_file(self, path: Path, restart: bool) -> Iterator[ExportFile]:
+        """Open or resume an output file. It is renamed only if `run` completes in the block."""
+        file = ExportFile(path, self.scope, self.totals)
+        self._position = file.open(restart)
+        try:
+            yield file
+        finally:
+            if self._complete:
+                file.finish()
+            else:
+                file.close()
+
+    def run(
+        self,
+        write: Callable[[bytes], Any],
+        progress: ProgressCallback,
+        on_stall: Callable[[DynamoError], None],
+    ) -> Walk:
+        """Write all remaining lines. The returned walk has the nodes that were skipped."""
+        walk = self._raw.walk(self.scope.match, self._position, self._r)
+
+        def advance(_: int) -> None:
+            step = f"exported {walk.share:.0%} of the ring, keys"
+            progress(ProgressReport(step, self.totals.keys - self.totals.resumed, None))
+
+        export_keys(self._raw, walk, write, self.totals, advance, on_stall)
+        self._complete = True
+        return walk
+
+
+def _match(connection: AdminConnection, bucket: str | None, prefix: str | bytes | None) -> bytes:
+    """Return the full-key prefix that selects the keys to export."""
+    if bucket is None and not prefix:
+        return b""
+    name = connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+    raw = prefix.encode() if isinstance(prefix, str) else prefix or b""
+    return full_key(name.encode(), raw)
+
+
 def export_keys(
     raw: Raw,
     walk: Walk,
     write: Callable[[bytes], Any],
     totals: ExportTotals,
-    advance: Callable[[int], None],
+    advance: Advance,
     on_stall: Callable[[DynamoError], None] = lambda error: None,
 ) -> None:
     """Write a line for every key in the walk.

@@ -34,7 +34,7 @@ class ImportItem(NamedTuple):
 
 
 class RecordProblems:
-    """Skipped or doubtful records by reason: their count, first lines and first explanation."""
+    """Skipped records or warnings by reason: their count, first lines and first explanation."""
 
     def __init__(self) -> None:
         self.reasons: dict[str, list[int]] = {}

@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 from dynamo.bulk.crdt_states import content, is_absorbed, is_state
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
+from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import EXPIRED, BadLine, Record, record_of
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
@@ -48,10 +49,10 @@ BATCH_BYTES = 32 << 20
 TREND_MAX = 64  # how many keys it takes to switch between reading first and writing first
 RETRY_S = 30.0  # for the lines of one batch, from their first failure
 PAUSE_S = 0.25
-# One call of the client: so long that a node may die and its successor take over within it.
+# One client call, long enough to fail over from a crashed node.
 CALL_S, CALL_TRIES = 10.0, 12
 
-WRITTEN, PRESENT, NOT_RESTORED = "written", "there", "kept"
+WRITTEN, PRESENT, NOT_RESTORED = "written", "present", "not restored"
 _SIBLING = "stored as a sibling of an existing value"
 _REASONS: tuple[tuple[type[Exception], str], ...] = (
     (m.Malformed, "a value that cannot be stored"),
@@ -73,10 +74,10 @@ class ImportStalled(DynamoError):
 
 
 class Importer:
-    """The state and results of one import."""
+    """Stores items in batches, and counts their outcomes."""
 
     def __init__(
-        self, raw: Raw, bucket: bytes = b"default", advance: Callable[[int], None] | None = None
+        self, raw: Raw, bucket: bytes = b"default", advance: Advance | None = None
     ) -> None:
         """`bucket` is the default bucket of `run`. `advance` receives the size of each batch."""
         self._raw = raw
@@ -96,9 +97,7 @@ class Importer:
         self.outcomes: Counter[str] = Counter()
         self.skips, self.warnings = RecordProblems(), RecordProblems()
         self.lines = 0
-        self.same_cluster: bool | None = (
-            None  # whether contexts are from this cluster, once that is known
-        )
+        self.same_cluster: bool | None = None  # whether contexts are from this cluster, once known
         self.outdated: bytes | None = None  # a key whose newer data was kept
 
     @property
@@ -325,7 +324,7 @@ def _contents(values: list[Stored]) -> Counter[object]:
 
 def _raise_error(full: bytes, value: None, error: Exception | None) -> None:
     if error is not None:
-        raise error  # no line's fault: the client was closed, or this program is wrong
+        raise error  # not caused by a line: the client was closed, or there is a bug
 
 
 def _reason(error: Exception) -> str:

@@ -14,13 +14,14 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import msgspec
 
 from dynamo.bulk.crdt_states import content, is_state, reissued
 from dynamo.bulk.importing import PAUSE_S, RETRY_S
+from dynamo.bulk.progress import Advance
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType
@@ -34,7 +35,6 @@ _DELETION = Stored(b"")
 ROUNDS = 3  # attempts at a key that other clients keep writing
 # Nodes before 0.4.0 derive the expiry from a relative TTL, which adds the latency of the request.
 EXPIRY_SLACK_MS = 10_000
-Advance = Callable[[int], None]
 
 
 class KeySelection(NamedTuple):
@@ -79,7 +79,7 @@ _decode = msgspec.msgpack.Decoder(SavedKey).decode
 
 
 class Reverter:
-    """One rollback. Reads use all replicas if `all_up`, and a quorum after any failure."""
+    """Restores keys. Reads use all replicas if `all_up`, and a quorum after any failure."""
 
     def __init__(
         self, raw: Raw, scratch: sqlite3.Connection, selection: KeySelection, all_up: bool

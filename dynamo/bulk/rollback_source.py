@@ -12,7 +12,8 @@ import msgspec
 from dynamo.admin.errors import Refused
 from dynamo.bulk import records, salvage
 from dynamo.bulk.crdt_states import content
-from dynamo.bulk.rollback import Advance, KeySelection, SavedKey
+from dynamo.bulk.progress import Advance
+from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
 from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import groups, spaces
@@ -39,7 +40,7 @@ class RollbackSource:
     def __init__(self, name: str, selection: KeySelection, size_max: int) -> None:
         self._size_max = size_max
         self._name = name
-        self._selection = selection
+        self.selection = selection
         self.gaps: list[str] = []
         self.buckets: set[bytes] = set()
         self.more_buckets = False
@@ -47,7 +48,7 @@ class RollbackSource:
 
     @property
     def skipped_buckets(self) -> list[bytes]:
-        return sorted(self.buckets - {self._selection.bucket})
+        return sorted(self.buckets - {self.selection.bucket})
 
     def read(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         """Yield the selected keys. Raises Refused if the source is invalid."""
@@ -56,10 +57,10 @@ class RollbackSource:
 
     def _selects(self, full: bytes) -> bool:
         bucket = groups.split(full).bucket
-        if len(self.buckets) < BUCKETS_LISTED or bucket == self._selection.bucket:
+        if len(self.buckets) < BUCKETS_LISTED or bucket == self.selection.bucket:
             self.buckets.add(bucket)
         self.more_buckets |= bucket not in self.buckets
-        return self._selection.includes(full)
+        return self.selection.includes(full)
 
     def _export(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         if self._name.endswith(".partial"):
@@ -70,7 +71,7 @@ class RollbackSource:
                 try:
                     if row.problem:
                         raise records.BadLine(row.problem)
-                    full = records.full_of(row.value, self._selection.bucket)
+                    full = records.full_of(row.value, self.selection.bucket)
                     if "siblings" not in row.value:
                         raise records.BadLine('no "siblings" field')
                     if self._selects(full):

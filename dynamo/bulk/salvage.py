@@ -21,8 +21,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ProgressCallback
+from dynamo.bulk.progress import Advance, start_step
 from dynamo.bulk.records import line_of
 from dynamo.client.errors import ConfigurationError
+from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import skey_key
@@ -33,13 +36,14 @@ from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECK_BYTES, decode_hint, digest, intact, seed
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import SalvageReader
+    from dynamo.storage.offline import Missing, SalvageReader
 
-CORRECTED_BYTES_MAX = 16_384  # above that, looking for a flipped bit takes a second and more
-_INACTIVE = (".before-", ".part")  # of directories that a node has no more, or not yet
+CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
+_INACTIVE = (".before-", ".part")  # in the names of replaced and incomplete data directories
 _SECRET = "cluster.secret"
+_KEY_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.QUARANTINE, spaces.ASIDE)
 
-ClockRow = tuple[bytes, dvv.Clock]  # storage key, and what a row says of it
+ClockRow = tuple[bytes, dvv.Clock]  # a storage key and the clock of one of its rows
 
 
 class SalvageTotals:
@@ -48,6 +52,72 @@ class SalvageTotals:
     def __init__(self) -> None:
         self.keys = self.siblings = self.bytes = self.quarantined = 0
         self.corrupt_keys: list[bytes] = []  # full keys
+
+
+class UnreadableData(NamedTuple):
+    """What could not be read from the stores."""
+
+    rows: int
+    ranges: list[tuple[str, Missing]]  # by node; user data only
+    uncounted: list[str]  # nodes whose losses cannot be counted
+    older: int  # rows of which an earlier version is readable
+    any: bool
+
+    @classmethod
+    def of(cls, readers: Mapping[str, SalvageReader]) -> UnreadableData:
+        stores = readers.values()
+        return cls(
+            sum(store.count_lost() for store in stores),
+            [
+                (name, missing)
+                for name, store in readers.items()
+                for missing in store.missing()
+                if missing.space in _KEY_SPACES
+            ],
+            [name for name, store in readers.items() if store.is_partial],
+            sum(len(store.stale) for store in stores),
+            any(store.gaps or store.is_partial for store in stores),
+        )
+
+
+def salvage_keys(
+    directory: Path,
+    write: Callable[[bytes], Any],
+    older: bool,
+    aside: bool,
+    progress: ProgressCallback,
+) -> tuple[SalvageTotals, UnreadableData]:
+    """Write an export line for each readable key of the stores in `directory`."""
+    totals = SalvageTotals()
+    with open_stores(find_stores(directory), None, older) as readers:
+        advance = start_step(progress, "rows read", sum(each.count for each in readers.values()))
+        for line in export_lines(readers, totals, aside, advance):
+            write(line)
+        return totals, UnreadableData.of(readers)
+
+
+def salvage_store(
+    directory: Path, into: Path, older: bool, progress: ProgressCallback
+) -> tuple[SalvageTotals, UnreadableData]:
+    """Copy the readable rows of one node's store into a new data directory."""
+    stores = find_stores(directory)
+    if len(stores) > 1:
+        raise Refused(
+            f"--into requires a single node, but found {join_words(stores)}: specify one node's "
+            "directory, or omit --into to print the keys of all"
+        )
+    ((name, path),) = stores.items()
+    target = into.absolute()
+    if target.exists() or target.is_symlink():
+        raise Refused(f"{into} already exists: choose a new directory")
+    if path.resolve() in target.resolve().parents:
+        raise Refused(f"{into} is inside the source directory, which must not be modified")
+    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    totals = SalvageTotals()
+    with open_stores(stores, target.parent, older) as readers:
+        store = readers[name]
+        totals.keys = store.write(target, start_step(progress, "rows written", store.count))
+        return totals, UnreadableData.of(readers)
 
 
 def find_stores(directory: Path) -> dict[str, Path]:
@@ -110,7 +180,7 @@ class _RingSettings(NamedTuple):
 
 
 def export_lines(
-    readers: Mapping[str, SalvageReader], totals: SalvageTotals, aside: bool, advance: Any
+    readers: Mapping[str, SalvageReader], totals: SalvageTotals, aside: bool, advance: Advance
 ) -> Iterator[bytes]:
     """Yield a line for every key with a value, reporting rows read to `advance`."""
     for full, values, context in merged_keys(readers, totals, aside, advance):
@@ -126,7 +196,7 @@ def merged_keys(
     readers: Mapping[str, SalvageReader],
     totals: SalvageTotals,
     aside: bool,
-    advance: Callable[[int], None],
+    advance: Advance,
     at_ms: int | None = None,
 ) -> Iterator[tuple[bytes, list[dvv.Value], bytes]]:
     """Yield each full key with its context and the values that are live at `at_ms`, or now."""
@@ -135,7 +205,7 @@ def merged_keys(
         *(
             _rows(store, space, totals, aside, advance)
             for store in readers.values()
-            for space in (spaces.OBJECTS, spaces.HINTS, spaces.QUARANTINE, spaces.ASIDE)
+            for space in _KEY_SPACES
         ),
         key=itemgetter(0),
     )
@@ -170,7 +240,7 @@ def _visible_values(
 
 
 def _rows(
-    store: SalvageReader, space: int, totals: SalvageTotals, aside: bool, advance: Any
+    store: SalvageReader, space: int, totals: SalvageTotals, aside: bool, advance: Advance
 ) -> Iterator[ClockRow]:
     """Yield the decoded rows of a storage space in order."""
     for skey, record in store.rows(space):
@@ -228,7 +298,7 @@ def _ring_settings(readers: Mapping[str, SalvageReader]) -> _RingSettings:
 
 
 def _secret_of(store: SalvageReader) -> bytes:
-    """The secret that seals contexts of a store's ring, if it still lies beside the data."""
+    """The secret that seals contexts of a store's ring, if its file is next to the data."""
     from dynamo.net.key_files import SecretFileError
     from dynamo.server.keyring import read_ring_secret
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import dynamo
+from dynamo.bulk.salvage import SalvageTotals, UnreadableData
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
@@ -331,6 +332,6 @@ def test_the_summary_counts_ranges_that_it_does_not_list(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     ranges = [("n1", offline.Missing(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
-    missing = command._Missing(rows=9, places=ranges, uncounted=[], older=0, any=True)
-    command._say(Shell(False, None, None), command.SalvageTotals(), missing, None)
+    missing = UnreadableData(rows=9, ranges=ranges, uncounted=[], older=0, any=True)
+    command._print_summary(Shell(False, None, None), SalvageTotals(), missing, None)
     assert "and 2 more ranges" in capsys.readouterr().err

@@ -238,7 +238,7 @@ def test_an_export_holds_every_bucket_and_goes_into_another_cluster_unchanged(si
         assert load.same_cluster is False
         assert load.outcomes == {"written": len(lines)}
         assert siblings_of(exported(kv)) == siblings_of(lines)
-        assert take(kv, *lines).outcomes == {"there": len(lines)}
+        assert take(kv, *lines).outcomes == {"present": len(lines)}
         odd = kv.bucket("odd")
         assert [odd[f"v{i}"] for i in range(len(ODD)) if i != 5] == ODD[:5] + ODD[6:]
         assert math.isnan(odd["v5"])
@@ -266,7 +266,7 @@ def test_import_into_the_same_cluster_restores_values_and_keeps_newer_ones(sim):
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
         assert kv["deleted"] == "old"
         assert sorted(kv.read("changed").siblings) == ["new", "old"]
-        assert load.outcomes == {"there": 1, "written": 2}
+        assert load.outcomes == {"present": 1, "written": 2}
 
 
 def test_import_restores_all_siblings_covered_by_the_exported_context(sim):
@@ -419,7 +419,7 @@ def test_put_with_unknown_outcome_is_checked_before_retrying(sim, monkeypatch):
         line = {"bucket": "default", "siblings": ["v"]}
         load = take(kv, *({**line, "key": f"k{i}"} for i in range(10)))
         assert len(failures) == 7
-        assert load.outcomes == {"written": 3, "there": 7}
+        assert load.outcomes == {"written": 3, "present": 7}
         assert all(kv.read(f"k{i}").siblings == ["v"] for i in range(10))
 
 
@@ -445,7 +445,7 @@ def test_import_gives_up_on_an_unavailable_ring_and_reports_the_line(sim, monkey
             load.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
                            (6, b'{"key":"b","value":1}')]))  # fmt: skip
         assert load.next_line == 5
-        assert load.outcomes == {"there": 1}
+        assert load.outcomes == {"present": 1}
 
 
 # --- export files ---------------------------------------------------------------------------------

@@ -1,5 +1,4 @@
-"""Commands for many keys: `dynamo scan`, `import`, `export` and `bucket`.
+"""Commands for many keys: `dynamo scan`, `range`, `top`, `import`, `export` and `bucket`.
 
-Start with `commands`. `records` defines the export format. An import runs from `import_command`
-through `import_items` and `mapping` to `importing`. `rollback` does the work of `dynamo rollback`.
+Start with `commands`. `dynamo.bulk` does the work of an import or export.
 """

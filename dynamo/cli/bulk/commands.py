@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,11 +11,13 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.cli.bulk.listing import Listing
+from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
 if TYPE_CHECKING:
+    from dynamo.bulk.exporting import ExportJob, ExportTotals
     from dynamo.client.api.scan_iterators import Scan
     from dynamo.client.calls.scan import Walk
 
@@ -92,7 +94,7 @@ def _level(shell: Shell, r: int | str | None) -> int | str | None:
     return 1 if r is None and shell.connection.options().r == 1 else r
 
 
-def _without(missing: Iterable[str], lost: int = 0) -> str:
+def _describe_skipped(missing: Iterable[str], lost: int = 0) -> str:
     """Describe what a partial scan may have missed; "" if it was complete."""
     if not (names := sorted(missing, key=natural_order)):
         return ""
@@ -101,8 +103,8 @@ def _without(missing: Iterable[str], lost: int = 0) -> str:
         f"Skipped {join_words(names)}: data stored only on "
         f"{'these nodes' if several else 'this node'} "
     )
-    nobody = f", including {plural(lost, 'partition')} with no other replica" if lost else ""
-    return f"{text}is missing{nobody}."
+    unreplicated = f", including {plural(lost, 'partition')} with no other replica" if lost else ""
+    return f"{text}is missing{unreplicated}."
 
 
 def _end_scan(
@@ -126,20 +128,20 @@ def _end_scan(
             | ({"missing": sorted(walk.missing, key=natural_order)} if walk.missing else {})
         )
         return
-    if text := _without(walk.missing):
+    if text := _describe_skipped(walk.missing):
         shell.say(text)
     if complete:
         shell.say(f"{plural(listing.count, 'key')}, scan complete.")
     else:
         words = [suggest.key(prefix)] if prefix else []
-        _command(
+        _print_command(
             shell,
             f"{plural(listing.count, 'key')}, and there may be more. To continue:",
             suggest.command("scan", *words, after=walk.cursor, values=listing.values, r=r),
         )
 
 
-def _command(shell: Shell, text: str, line: str) -> None:
+def _print_command(shell: Shell, text: str, line: str) -> None:
     """Print a message and a command to stderr, leaving the command unwrapped for copying."""
     shell.say(text)
     if not shell.json:
@@ -184,113 +186,80 @@ def export(
     represent are wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
     """
-    from dynamo.bulk.exporting import ExportFile, ExportScope, ExportTotals
-    from dynamo.client.api.raw import Raw
+    from dynamo.bulk.exporting import ExportJob
 
-    ring = shell.connection.ring()
-    match = _match(shell, bucket, prefix)
-    tag = Raw(shell.connection.client(timeout=shell.timeout or 5.0)).tag()
-    r = _level(shell, r)
-    rest = r in (1, "one")
-    subject, counts = ExportScope(ring.cluster, tag, ring.partitions, match, rest), ExportTotals()
+    job = ExportJob(shell.connection, bucket, prefix, _level(shell, r))
+    totals = job.totals
     words = [file] if file != STDIO else []
     partial = suggest.command("export", *words, prefix=suggest.key(prefix) if prefix else None, r=1)
-    what_is_left = "" if rest else partial
+    partial_command = "" if job.scope.allows_partial else partial
     if file == STDIO:
         if restart:
             raise click.UsageError(
                 "--restart requires a FILE; an export to stdout always starts over"
             )
-        walk = _pour(shell, match, None, sys.stdout.buffer.write, counts, r, what_is_left)
+        walk = _run_export(shell, job, sys.stdout.buffer.write, partial_command)
         sys.stdout.buffer.flush()
-        _end_export(shell, counts, "", walk)
+        _end_export(shell, totals, "", walk)
         return exits.OK
     if Path(file).is_dir():
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
-    target = ExportFile(Path(file), subject, counts)
-    position = target.open(restart)
-    if counts.resumed:
-        shell.say(f"{target.partial} already has {plural(counts.resumed, 'key')}; resuming.")
-    try:
-        walk = _pour(shell, match, position, target.write, counts, r, what_is_left)
-    except BaseException as error:
-        target.close()
-        shell.say(
-            f"{plural(counts.keys, 'key')} so far, in {target.partial}. Run the same command "
-            "to resume."
-        )
-        if isinstance(error, KeyboardInterrupt):
-            return exits.INTERRUPTED
-        raise
-    target.finish()
-    _end_export(shell, counts, file, walk)
-    if rest and counts.resumed:
+    with job.open_file(Path(file), restart) as output:
+        if totals.resumed:
+            shell.say(f"{output.partial} already has {plural(totals.resumed, 'key')}; resuming.")
+        try:
+            walk = _run_export(shell, job, output.write, partial_command)
+        except BaseException as error:
+            shell.say(
+                f"{plural(totals.keys, 'key')} so far, in {output.partial}. Run the same command "
+                "to resume."
+            )
+            if isinstance(error, KeyboardInterrupt):
+                return exits.INTERRUPTED
+            raise
+    _end_export(shell, totals, file, walk)
+    if job.scope.allows_partial and totals.resumed:
         shell.say(
             "Part of this file comes from an earlier run, which may have skipped other nodes."
         )
     return exits.OK
 
 
-def _match(shell: Shell, bucket: str | None, prefix: str | bytes | None) -> bytes:
-    """Return the full-key prefix that selects the keys to export."""
-    from dynamo.client.options import bucket_name
-    from dynamo.core.cluster.ring import full_key
-
-    if bucket is None and not prefix:
-        return b""
-    name = shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
-    raw = prefix.encode() if isinstance(prefix, str) else prefix or b""
-    return full_key(name.encode(), raw)
-
-
-def _pour(
-    shell: Shell,
-    match: bytes,
-    position: Any,
-    write: Any,
-    counts: Any,
-    r: int | str | None,
-    what_is_left: str,
+def _run_export(
+    shell: Shell, job: ExportJob, write: Callable[[bytes], Any], partial_command: str
 ) -> Walk:
-    """Write all lines. `what_is_left` is the command to suggest for a partial export."""
-    from dynamo.bulk.exporting import STALL_S, export_keys
-    from dynamo.client.api.raw import Raw
+    """Run the export. `partial_command` is suggested if nodes are unavailable."""
+    from dynamo.bulk.exporting import STALL_S
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
-    def waits(error: DynamoError) -> None:
+    def on_stall(error: DynamoError) -> None:
         error.hint = None
         shell.say(f"{error}. Retrying for up to {STALL_S:g} s.")
-        if what_is_left and isinstance(error, ScanUnavailable):
-            _command(shell, "To export from the available nodes without waiting:", what_is_left)
-
-    raw = Raw(shell.connection.client(timeout=shell.timeout or 5.0, tries=6))
-    walk = raw.walk(match, position, r)
-    with shell.progress(None, "exported keys") as bar:
-
-        def told(keys: int) -> None:
-            bar.rename(f"exported {walk.share:.0%} of the ring, keys")
-            bar.advance(keys)
-
-        try:
-            export_keys(raw, walk, write, counts, told, waits)
-        except ScanUnavailable as error:
-            error.hint = (
-                f"To export from the available nodes: {what_is_left}" if what_is_left else None
+        if partial_command and isinstance(error, ScanUnavailable):
+            _print_command(
+                shell, "To export from the available nodes without waiting:", partial_command
             )
-            raise
-    return walk
+
+    try:
+        with single_display(shell, "exported keys") as progress:
+            return job.run(write, progress, on_stall)
+    except ScanUnavailable as error:
+        error.hint = (
+            f"To export from the available nodes: {partial_command}" if partial_command else None
+        )
+        raise
 
 
-def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
+def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: Walk) -> None:
     if shell.json:
         import json
 
         summary: dict[str, Any] = {
             "file": file or None,
-            "keys": counts.keys,
-            "siblings": counts.siblings,
-            "bytes": counts.bytes,
-            "resumed": counts.resumed,
+            "keys": totals.keys,
+            "siblings": totals.siblings,
+            "bytes": totals.bytes,
+            "resumed": totals.resumed,
             "skipped": {},
         }
         if walk.missing:
@@ -300,8 +269,8 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
         else:
             print(json.dumps(summary), file=sys.stderr)
         return
-    siblings = f" with {counts.siblings:,} values" if counts.siblings != counts.keys else ""
+    siblings = f" with {totals.siblings:,} values" if totals.siblings != totals.keys else ""
     where = f" in {escaped(file)}" if file else ""
-    shell.say(f"{plural(counts.keys, 'key')}{siblings}, {size_text(counts.bytes)}{where}.")
-    if text := _without(walk.missing, walk.lost):
+    shell.say(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
+    if text := _describe_skipped(walk.missing, walk.lost):
         shell.say(text)

@@ -5,23 +5,21 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
 import click
 
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
-from dynamo.bulk import importing, records
-from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
-from dynamo.bulk.importing import NOT_RESTORED, PRESENT, WRITTEN, Importer, ImportStalled
-from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
-from dynamo.bulk.scratch import scratch_database
+from dynamo.bulk import records
+from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
+from dynamo.bulk.import_job import READ_STEP, ImportJob, open_import
+from dynamo.bulk.mapping import FieldOptions
+from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
-from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command, repeat_command
-from dynamo.client.api.raw import LenientCoder, Raw
+from dynamo.client.api.raw import LenientCoder
 from dynamo.client.formatting import (
     duration_text,
     escaped,
@@ -34,17 +32,12 @@ from dynamo.client.formatting import (
 from dynamo.client.options import bucket_name
 from dynamo.core.base import groups
 from dynamo.datafiles import (
-    DataFileError,
     ReadOptions,
     Records,
-    Row,
     dialects,
-    find_field,
-    open_records,
 )
 
 PREVIEWED = 5
-PROGRESS_ROWS = 500
 
 
 @command(
@@ -117,143 +110,97 @@ def import_(
         shell.connection.ring()  # fail early if the ring is unreachable
     if file == "-" and sys.stdin.isatty():
         raise Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
-    reading = replace(reading, key=options.key or ("key",))
-    with open_records(file, reading) as source, scratch_database() as scratch:
-        _check_columns(shell, source, reading, bool(options.key))
-        mapper = RecordMapper(name.encode(), options, source.table is not None)
-        start = RecordPosition(from_line or 1, from_record or 1)
-        run = _Run(shell, file, source, mapper)
-        intake = ItemReader(mapper, start, scratch, run.skips, run.warnings)
-        return run.preview(intake) if dry_run else run.store(intake, start)
+    start = RecordPosition(from_line or 1, from_record or 1)
+    with open_import(file, name, reading, options, start) as job:
+        _check_format(shell, job.source, reading)
+        return _preview(shell, file, job) if dry_run else _store(shell, file, job)
 
 
-def _check_columns(shell: Shell, source: Records, reading: ReadOptions, key_given: bool) -> None:
+def _check_format(shell: Shell, source: Records, reading: ReadOptions) -> None:
     table = source.table
     if table is None:
         for_csv = reading.types or reading.columns or reading.delimiter or reading.lowercase_header
         if for_csv and not source.is_empty:
             raise click.UsageError("CSV options were given, but the file is JSON: see --format")
-        return
-    for key in reading.key if table.columns else ():
-        if find_field(table.columns, key) is None and (key_given or "_id" not in table.columns):
-            raise DataFileError(
-                f"the file was read as {source.format.upper()}, but its header on line "
-                f"{table.header_line:,} has no column {key!r}. {field_list(table.columns)}",
-                hint="Name the key column with --key. If the header was misread, use --delimiter, "
-                "--header-line, --columns or --format",
-            )
-    if table.titled:
+    elif table.titled:
         shell.say(f"The header is on line {table.header_line:,}; the lines above it are ignored.")
 
 
-class _Run:
-    """One import or dry run, and its report."""
+def _preview(shell: Shell, file: str, job: ImportJob) -> int:
+    with single_display(shell, READ_STEP) as progress:
+        first = job.preview(PREVIEWED, progress)
+    if first and not shell.json:
+        rows = [row for item in first for row in _preview_rows(item)]
+        shell.print(show.table((">LINE", "BUCKET", "KEY", "EXPIRES", "VALUE"), rows))
+    fields = {"dry_run": True, "records": [_preview_json(item) for item in first]}
+    _report(shell, file, job, fields, f"{job.records_read - job.skips.counts.total():,} to import")
+    shell.say("Dry run: nothing was written.")
+    return exits.FAILED if job.skips.counts else exits.OK
 
-    def __init__(self, shell: Shell, file: str, source: Records, mapper: RecordMapper) -> None:
-        self._shell = shell
-        self._file = file
-        self._source = source
-        self._mapper = mapper
-        self._unit = "line" if source.format == "jsonl" else "record"
-        self.skips, self.warnings = RecordProblems(), RecordProblems()
 
-    def _rows(self, bar: ProgressDisplay) -> Iterator[Row]:
-        for count, row in enumerate(self._source, 1):
-            yield row
-            if not count % PROGRESS_ROWS:
-                if (share := self._source.share) is not None:
-                    bar.rename(f"read {share:.0%} of the file, records")
-                bar.advance(PROGRESS_ROWS)
+def _store(shell: Shell, file: str, job: ImportJob) -> int:
+    with single_display(shell, READ_STEP) as progress:
+        result = job.store(shell.connection, progress)
+    stopped = "Interrupted" if result.interrupted else result.error
+    by_record = job.source.format == "json" or job.start.record > 1
+    resume = repeat_command(
+        from_line=None if by_record else result.resume_at.line,
+        from_record=result.resume_at.record if by_record else None,
+    )
+    fields: dict[str, Any] = {
+        "written": result.written,
+        "already_there": result.present,
+        "stopped": stopped or None,
+        "next_line": result.resume_at.line if stopped else None,
+    }
+    summary = f"{result.written:,} written, {result.present:,} already present"
+    if result.not_restored:
+        fields["not_restored"] = result.not_restored
+        summary += f", {result.not_restored:,} not restored"
+    if stopped:
+        fields["resume"] = resume
+    _report(shell, file, job, fields, summary)
+    if result.newer_bucket is not None:
+        bucket = result.newer_bucket.decode(errors="surrogateescape")
+        undo = suggest.command("rollback", file, bucket=bucket)
+        shell.say(f"Import keeps newer data. To replace it with the saved values: {undo}")
+    if result.interrupted:
+        shell.say("Writes that were in flight are not counted, but may have been stored.")
+    if stopped:
+        piped = ", with the same input on stdin" if file == "-" else ""
+        shell.say(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {resume}")
+    if result.interrupted:
+        return exits.INTERRUPTED
+    return exits.FAILED if stopped or job.skips.counts else exits.OK
 
-    def preview(self, intake: ItemReader) -> int:
-        shell, first = self._shell, list[ImportItem]()
-        with shell.progress(None, "records read") as bar:
-            for item in intake.items(self._rows(bar)):
-                if not importing.unexpired(item.record, int(time.time() * 1000)):
-                    self.skips.add(records.EXPIRED, *item.position)
-                elif len(first) < PREVIEWED:
-                    first.append(item)
-            intake.find_duplicates()
-        if first and not shell.json:
-            rows = [row for item in first for row in _preview_rows(item)]
-            shell.print(show.table((">LINE", "BUCKET", "KEY", "EXPIRES", "VALUE"), rows))
-        result = {"dry_run": True, "records": [_preview_json(item) for item in first]}
-        self._report(intake, result, f"{intake.read - self.skips.counts.total():,} to import")
-        shell.say("Dry run: nothing was written.")
-        return exits.FAILED if self.skips.counts else exits.OK
 
-    def store(self, intake: ItemReader, start: RecordPosition) -> int:
-        shell, code, stopped = self._shell, exits.OK, ""
-        timeout = shell.timeout or importing.CALL_S
-        load = Importer(Raw(shell.connection.client(timeout=timeout, tries=importing.CALL_TRIES)))
-        load.skips, load.warnings = self.skips, self.warnings
-        with shell.progress(None, "records read") as bar:
-            try:
-                load.store(intake.items(self._rows(bar)), may_block=self._source.share is None)
-            except KeyboardInterrupt:
-                code, stopped = exits.INTERRUPTED, "Interrupted"
-            except (ImportStalled, DataFileError, OSError) as error:
-                code, stopped = exits.FAILED, str(error)
-            if code != exits.INTERRUPTED:
-                intake.find_duplicates()
-        written, there, kept = (load.outcomes[each] for each in (WRITTEN, PRESENT, NOT_RESTORED))
-        resume = load.resume_at or start
-        by_record = self._source.format == "json" or start.record > 1
-        again = repeat_command(
-            from_line=None if by_record else resume.line,
-            from_record=resume.record if by_record else None,
-        )
-        result = {"written": written, "already_there": there, "stopped": stopped or None}
-        result |= {"next_line": resume.line if stopped else None}
-        result |= {"not_restored": kept} if kept else {}
-        result |= {"resume": again} if stopped else {}
-        summary = f"{written:,} written, {there:,} already present"
-        self._report(intake, result, summary + (f", {kept:,} not restored" if kept else ""))
-        if load.outdated is not None and load.same_cluster is not False:
-            bucket = groups.split(load.outdated).bucket.decode(errors="surrogateescape")
-            undo = suggest.command("rollback", self._file, bucket=bucket)
-            shell.say(f"Import keeps newer data. To replace it with the saved values: {undo}")
-        if code == exits.INTERRUPTED:
-            shell.say("Writes that were in flight are not counted, but may have been stored.")
-        if stopped:
-            piped = ", with the same input on stdin" if self._file == "-" else ""
-            shell.say(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {again}")
-        return code or (exits.FAILED if self.skips.counts else exits.OK)
+def _report(shell: Shell, file: str, job: ImportJob, fields: dict[str, Any], summary: str) -> None:
+    if shell.json:
+        head = {"file": None if file == "-" else file, "lines": job.records_read}
+        warnings = {"warnings": job.warnings.as_json()} if job.warnings.counts else {}
+        shell.emit(head | fields | {"skipped": job.skips.as_json()} | warnings)
+        return
+    origin = f" from {job.dialect}" if job.dialect not in ("", dialects.PLAIN) else ""
+    unit = "line" if job.source.format == "jsonl" else "record"
+    counted = plural(job.records_read, unit) + (" read" if fields.get("stopped") else "")
+    skipped = f", {job.skips.counts.total():,} skipped" if job.skips.counts else ""
+    shell.say(f"{counted}{origin}: {summary}{skipped}.")
+    _list_problems(shell, job.skips, job.source.format)
+    if job.warnings.counts:
+        shell.say("Warnings:")
+        _list_problems(shell, job.warnings, job.source.format)
 
-    def _report(self, intake: ItemReader, result: dict[str, Any], summary: str) -> None:
-        shell, skips, doubts = self._shell, self.skips, self.warnings
-        for name in sorted(self._mapper.unseen):
-            doubts.add(
-                f"no record has the field {name!r}", 1, 1, "check the spelling in the options"
-            )
-        if self._source.has_more_pages:
-            advice = "the table may have more items; scan it without --limit or --max-items"
-            doubts.add("the DynamoDB scan is incomplete", 1, 1, advice)
-        if shell.json:
-            head = {"file": None if self._file == "-" else self._file, "lines": intake.read}
-            warnings = {"warnings": doubts.as_json()} if doubts.counts else {}
-            shell.emit(head | result | {"skipped": skips.as_json()} | warnings)
-            return
-        dialect = self._mapper.dialect
-        origin = f" from {dialect}" if dialect not in ("", dialects.PLAIN) else ""
-        counted = plural(intake.read, self._unit) + (" read" if result.get("stopped") else "")
-        skipped = f", {skips.counts.total():,} skipped" if skips.counts else ""
-        shell.say(f"{counted}{origin}: {summary}{skipped}.")
-        self._list(skips)
-        if doubts.counts:
-            shell.say("Warnings:")
-            self._list(doubts)
 
-    def _list(self, found: RecordProblems) -> None:
-        previous = ""
-        for reason, lines in found.reasons.items():
-            count, (record, advice) = found.counts[reason], found.examples[reason]
-            named = ", ".join(map(str, dict.fromkeys(lines))) + ", ..." * (count > len(lines))
-            first = f"; first at record {record}" if self._source.format == "json" else ""
-            self._shell.say(escaped(f"  {reason}: {count:,} (line {named}{first})"))
-            if advice and advice != previous:
-                self._shell.say(f"    {escaped(advice)}")
-            previous = advice
+def _list_problems(shell: Shell, problems: RecordProblems, file_format: str) -> None:
+    previous = ""
+    for reason, lines in problems.reasons.items():
+        count, (record, advice) = problems.counts[reason], problems.examples[reason]
+        listed = ", ".join(map(str, dict.fromkeys(lines))) + ", ..." * (count > len(lines))
+        first = f"; first at record {record}" if file_format == "json" else ""
+        shell.say(escaped(f"  {reason}: {count:,} (line {listed}{first})"))
+        if advice and advice != previous:
+            shell.say(f"    {escaped(advice)}")
+        previous = advice
 
 
 def _values(item: ImportItem) -> Iterator[tuple[object, float | None]]:

@@ -1,0 +1,153 @@
+"""One import of a file, or a dry run of it."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
+from dynamo.bulk.importing import (
+    CALL_S,
+    CALL_TRIES,
+    NOT_RESTORED,
+    PRESENT,
+    WRITTEN,
+    Importer,
+    ImportStalled,
+    unexpired,
+)
+from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
+from dynamo.bulk.records import EXPIRED
+from dynamo.bulk.scratch import scratch_database
+from dynamo.client.api.raw import Raw
+from dynamo.core.base import groups
+from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, find_field, open_records
+
+PROGRESS_ROWS = 500
+READ_STEP = "records read"
+
+
+class ImportResult(NamedTuple):
+    """The number of records by outcome, and where to resume if the import stopped early."""
+
+    written: int
+    present: int
+    not_restored: int
+    interrupted: bool
+    error: str  # why the import stopped, or ""
+    resume_at: RecordPosition
+    newer_bucket: bytes | None  # one whose newer data was kept, which a rollback would replace
+
+
+@contextmanager
+def open_import(
+    file: str, bucket: str, reading: ReadOptions, fields: FieldOptions, start: RecordPosition
+) -> Iterator[ImportJob]:
+    """Open a file, or stdin for "-". `bucket` is for the records that do not name one."""
+    reading = replace(reading, key=fields.key or ("key",))
+    with open_records(file, reading) as source, scratch_database() as scratch:
+        _check_key_columns(source, reading.key, bool(fields.key))
+        mapper = RecordMapper(bucket.encode(), fields, source.table is not None)
+        yield ImportJob(source, mapper, start, scratch)
+
+
+def _check_key_columns(source: Records, keys: tuple[str, ...], key_given: bool) -> None:
+    table = source.table
+    if table is None or not table.columns:
+        return
+    for key in keys:
+        if find_field(table.columns, key) is None and (key_given or "_id" not in table.columns):
+            raise DataFileError(
+                f"the file was read as {source.format.upper()}, but its header on line "
+                f"{table.header_line:,} has no column {key!r}. {field_list(table.columns)}",
+                hint="Name the key column with --key. If the header was misread, use --delimiter, "
+                "--header-line, --columns or --format",
+            )
+
+
+class ImportJob:
+    """Call either `preview` or `store`. Both fill `skips` and `warnings`."""
+
+    def __init__(
+        self,
+        source: Records,
+        mapper: RecordMapper,
+        start: RecordPosition,
+        scratch: sqlite3.Connection,
+    ) -> None:
+        self.source = source
+        self.start = start
+        self.skips, self.warnings = RecordProblems(), RecordProblems()
+        self._mapper = mapper
+        self._reader = ItemReader(mapper, start, scratch, self.skips, self.warnings)
+
+    @property
+    def records_read(self) -> int:
+        """The number of records from `start` onwards, including invalid ones."""
+        return self._reader.read
+
+    @property
+    def dialect(self) -> str:
+        """The dialect of the file, or "" before its first record."""
+        return self._mapper.dialect
+
+    def preview(self, limit: int, progress: ProgressCallback) -> list[ImportItem]:
+        """Check the whole file without writing, and return its first items."""
+        first: list[ImportItem] = []
+        for item in self._reader.items(self._rows(progress)):
+            if not unexpired(item.record, int(time.time() * 1000)):
+                self.skips.add(EXPIRED, *item.position)
+            elif len(first) < limit:
+                first.append(item)
+        self._reader.find_duplicates()
+        self._add_file_warnings()
+        return first
+
+    def store(self, connection: AdminConnection, progress: ProgressCallback) -> ImportResult:
+        """Store the records. An interrupt, a read error or a stall is part of the result."""
+        client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES)
+        importer = Importer(Raw(client))
+        importer.skips, importer.warnings = self.skips, self.warnings
+        interrupted, failure = False, ""
+        try:
+            items = self._reader.items(self._rows(progress))
+            importer.store(items, may_block=self.source.share is None)
+        except KeyboardInterrupt:
+            interrupted = True
+        except (ImportStalled, DataFileError, OSError) as error:
+            failure = str(error)
+        if not interrupted:
+            self._reader.find_duplicates()
+        self._add_file_warnings()
+        newer_key = None if importer.same_cluster is False else importer.outdated
+        return ImportResult(
+            written=importer.outcomes[WRITTEN],
+            present=importer.outcomes[PRESENT],
+            not_restored=importer.outcomes[NOT_RESTORED],
+            interrupted=interrupted,
+            error=failure,
+            resume_at=importer.resume_at or self.start,
+            newer_bucket=newer_key and groups.split(newer_key).bucket,
+        )
+
+    def _rows(self, progress: ProgressCallback) -> Iterator[Row]:
+        for count, row in enumerate(self.source, 1):
+            yield row
+            if not count % PROGRESS_ROWS:
+                share = self.source.share
+                step = READ_STEP if share is None else f"read {share:.0%} of the file, records"
+                progress(ProgressReport(step, count, None))
+
+    def _add_file_warnings(self) -> None:
+        for name in sorted(self._mapper.unseen):
+            advice = "check the spelling in the options"
+            self.warnings.add(f"no record has the field {name!r}", 1, 1, advice)
+        if self.source.has_more_pages:
+            advice = "the table may have more items; scan it without --limit or --max-items"
+            self.warnings.add("the DynamoDB scan is incomplete", 1, 1, advice)

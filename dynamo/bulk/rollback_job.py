@@ -1,0 +1,150 @@
+"""One rollback of a bucket: its safety checks, its plan and the verification of its result."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ProgressCallback
+from dynamo.bulk.importing import CALL_S, CALL_TRIES
+from dynamo.bulk.progress import Advance, start_step
+from dynamo.bulk.records import key_label
+from dynamo.bulk.rollback import (
+    CREATE,
+    EXPIRE,
+    EXPIRY_SLACK_MS,
+    NEW,
+    OVERWRITE,
+    SAME,
+    Difference,
+    KeySelection,
+    Reverter,
+)
+from dynamo.bulk.rollback_source import RollbackSource
+from dynamo.bulk.scratch import scratch_database
+from dynamo.client.api.raw import Raw
+from dynamo.client.errors import DynamoError
+from dynamo.client.formatting import key_text
+from dynamo.core.base.sort_keys import SortKey
+
+if TYPE_CHECKING:
+    from dynamo.client.api.blocking import Bucket
+
+BUCKETS_SUGGESTED = 10
+
+
+def select_keys(
+    bucket: Bucket[Any],
+    group: str | bytes | None,
+    prefix: str | bytes | None,
+    keys: Iterable[SortKey],
+) -> KeySelection:
+    """Select keys of `bucket`. If there is a `group`, `bucket` must be the view of that group."""
+    return KeySelection(
+        bucket.name.encode(),
+        os.fsencode(prefix or ""),
+        frozenset(map(bucket._full, keys)),
+        os.fsencode(group or ""),
+    )
+
+
+@contextmanager
+def open_rollback(
+    connection: AdminConnection,
+    source: RollbackSource,
+    delete_new: bool,
+    on_unreachable: Callable[[list[str]], None],
+) -> Iterator[RollbackJob]:
+    """Prepare a rollback. `on_unreachable` receives the nodes that do not respond, if any."""
+    ring = connection.ring()
+    unreachable = [
+        name
+        for name, address in ring.nodes.items()
+        if not connection.transport.ring({name: address}, connection.query_timeout)
+    ]
+    if unreachable:
+        on_unreachable(unreachable)
+    all_up = not unreachable and len(ring.nodes) >= ring.n
+    client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
+    with scratch_database() as scratch:
+        yield RollbackJob(
+            Reverter(Raw(client), scratch, source.selection, all_up), source, delete_new
+        )
+
+
+class RollbackJob:
+    """Call `load`, `plan` and `apply` in this order. Only `apply` writes.
+
+    `differing` is the number of keys that need a change, as of the last comparison.
+    """
+
+    def __init__(self, reverter: Reverter, source: RollbackSource, delete_new: bool) -> None:
+        self._reverter = reverter
+        self._source = source
+        self._delete_new = delete_new
+        self.differing = 0
+
+    @property
+    def changed(self) -> int:
+        """The number of keys that have been rolled back, without those in flight."""
+        return self._reverter.changed
+
+    def load(self, progress: ProgressCallback) -> None:
+        """Read the whole source before anything is written, and refuse one that looks wrong."""
+        source, has_keys = self._source, False
+        for full, saved in source.read(start_step(progress, "saved rows read")):
+            has_keys = True
+            if not self._reverter.save(full, saved):
+                raise Refused(
+                    f"the source has the key {key_label(full)} more than once, so its "
+                    "saved state is ambiguous: use a single export"
+                )
+        if source.selection.bucket not in source.buckets:
+            others = ", ".join(map(key_text, source.skipped_buckets[:BUCKETS_SUGGESTED]))
+            hint = f"Choose a bucket with --bucket, such as: {others}" if others else "It is empty"
+            raise Refused(
+                f"the source has no keys in bucket {key_text(source.selection.bucket)}", hint=hint
+            )
+        if not has_keys and not self._delete_new:
+            raise Refused(
+                "the source has none of the selected keys",
+                hint="Check --key or --prefix. To delete keys created since, add --delete-new",
+            )
+        if source.gaps and self._delete_new:
+            raise Refused(f"--delete-new needs a complete source, but {source.gaps[0]}")
+
+    def plan(self, progress: ProgressCallback) -> dict[str, int]:
+        """Compare the ring with the source, and return the number of keys for each action."""
+        counts = self._compare(start_step(progress, "keys compared"))
+        return {
+            "create": counts[CREATE],
+            "overwrite": counts[OVERWRITE],
+            "leave": counts[SAME],
+            "expire": counts[EXPIRE],
+            "delete": counts[NEW] if self._delete_new else 0,
+            "keep": 0 if self._delete_new else counts[NEW],
+        }
+
+    def apply(self, progress: ProgressCallback) -> None:
+        """Write the planned changes, then compare again."""
+        try:
+            advance = start_step(progress, "keys rolled back", self.differing)
+            self._reverter.apply(self._delete_new, advance)
+            self._compare(start_step(progress, "keys verified"), EXPIRY_SLACK_MS)
+        except DynamoError as error:
+            error.maybe_applied = error.maybe_applied or self.changed > 0
+            raise
+
+    def differences(self) -> Iterator[Difference]:
+        """Yield the keys that `differing` counts."""
+        return self._reverter.differences(self._delete_new)
+
+    def _compare(self, advance: Advance, slack_ms: int = 0) -> Counter[str]:
+        counts = self._reverter.compare(advance, slack_ms)
+        self.differing = counts.total() - counts[SAME] - (0 if self._delete_new else counts[NEW])
+        return counts
