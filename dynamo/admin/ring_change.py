@@ -1,23 +1,35 @@
-"""Runs a membership change from start to finish: stage, plan, commit and wait.
+"""Runs a membership change of `dynamo.local` from start to finish: stage, plan, commit and wait.
 
-This is the programmatic form of `dynamo cluster`, for `dynamo.local`, the demo and tests. It asks
-for no confirmation. The ring rejects changes that could lose data unless they set "force".
+Unlike the admin client, it talks only to the given nodes, which may be one side of a network
+partition, and waits until all of them report the task as done. It asks for no confirmation.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
+from dynamo.admin.changes import (
+    ContactNode,
+    clear_staged,
+    commit_plan,
+    fetch_plan,
+    serving_nodes,
+    stage_change,
+)
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 
 ROUND_S = 1.0  # timeout of one round of status requests
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.25
-TOLD_MAX = 4  # maximum blockers listed in a timeout error
+CONTACT_POLL_S, TASK_POLL_S = 0.05, 0.15
+BLOCKERS_MAX = 4  # listed in a timeout error
 
 Change = Mapping[str, Any]
 
@@ -26,104 +38,106 @@ class ChangeFailed(DynamoError, RuntimeError):
     """A membership change was rejected or did not finish in time."""
 
 
-class Changing:
+class _LocalConnection(AdminConnection):
+    """A connection over a local ring's own transport, which ignores DYNAMO_URL and DYNAMO_KEY."""
+
+    def __init__(self, transport: AdminTransport, timeout: float) -> None:
+        super().__init__(None, timeout)
+        self._transport = transport
+
+
+class RingChange:
     """One membership change, sent to the nodes at the given client addresses."""
 
-    def __init__(self, admin: AdminTransport, nodes: Mapping[str, Address], timeout: float) -> None:
-        self._admin = admin
+    def __init__(
+        self, transport: AdminTransport, nodes: Mapping[str, Address], timeout: float
+    ) -> None:
+        self._connection = _LocalConnection(transport, max(1.0, timeout))
         self._nodes = nodes
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout
 
     def commit(self, changes: Iterable[Change]) -> tuple[str, dict[str, Any]]:
         """Stage, plan and commit the changes. Return the task id and the plan."""
-        serving = self._await_somebody()
-        self._tell(serving, "clear", {})
-        for change in changes:
-            self._tell(serving, "stage", change)
-        plan = self._tell(serving, "plan", {})
-        task: str = self._tell(serving, "commit", {"plan": plan["plan"]})["task"]
-        return task, plan
+        serving = wait_until(self._serving, self._deadline - time.monotonic(), CONTACT_POLL_S)
+        if not serving:
+            raise ChangeFailed(f"no node is serving requests (tried {', '.join(self._nodes)})")
+        connection, contact = self._connection, serving[0]
+        with _as_change_failed(contact, "clear"):
+            clear_staged(connection, contact)
+        with _as_change_failed(contact, "stage"):
+            for change in changes:
+                stage_change(connection, contact, change)
+        with _as_change_failed(contact, "plan"):
+            plan = fetch_plan(connection, contact)
+        with _as_change_failed(contact, "commit"):
+            return commit_plan(connection, contact, plan)["task"], dict(plan)
 
     def await_done(self, task: str) -> None:
         """Wait until every serving node reports the task as done and no node is still leaving."""
-        pause = FIRST_PAUSE_S
-        waiting = ["no node has reported it"]
-        while time.monotonic() < self._deadline:
-            waiting = self._open_parts(task)
-            if not waiting:
-                return
-            time.sleep(pause)
-            pause = min(LONGEST_PAUSE_S, 1.5 * pause)
-        raise ChangeFailed(
-            f"task {task} is not done after {self._timeout:g} s: {'; '.join(waiting[:TOLD_MAX])}"
-        )
+        blockers: list[str] = []
 
-    def gone(self) -> list[str]:
+        def is_done() -> bool:
+            blockers[:] = self._blockers(task)
+            return not blockers
+
+        if not wait_until(is_done, self._deadline - time.monotonic(), TASK_POLL_S):
+            listed = "; ".join(blockers[:BLOCKERS_MAX])
+            raise ChangeFailed(f"task {task} is not done after {self._timeout:g} s: {listed}")
+
+    def departed(self) -> list[str]:
         """The nodes that have left or been removed, according to any serving node."""
-        told = [answer for answer in self._members().values() if not answer["closed"]]
-        found = [member for answer in told for member in answer["members"]]
-        return sorted({x["node"] for x in found if x["status"] in ("left", "removed")})
+        members = [member for node in self._serving() for member in node.members.values()]
+        return sorted({x["node"] for x in members if x["status"] in ("left", "removed")})
 
-    def _await_somebody(self) -> str:
-        while time.monotonic() < self._deadline:
-            for name, answer in self._members().items():
-                if not answer["closed"]:
-                    return name
-            time.sleep(FIRST_PAUSE_S)
-        raise ChangeFailed(f"no node is serving requests (tried {', '.join(self._nodes)})")
+    def _serving(self) -> list[ContactNode]:
+        views = self._connection.transport.status(self._nodes, reports.MEMBERS, ROUND_S)
+        return serving_nodes(self._nodes, views)
 
-    def _members(self) -> dict[str, reports.Members]:
-        answers = self._admin.status(self._nodes, reports.MEMBERS, ROUND_S)
-        return {name: answer for name, answer in answers.items() if "members" in answer}
-
-    def _tell(self, name: str, verb: str, body: Change) -> dict[str, Any]:
-        left = max(1.0, self._deadline - time.monotonic())
-        answer = self._admin.change(self._nodes[name], verb, body, left)
-        if answer is None:
-            raise ChangeFailed(f"{name} did not respond to {verb!r}, which may have taken effect")
-        done: bool
-        found: dict[str, Any]
-        done, found = answer
-        if not done:
-            raise ChangeFailed(f"{found['error']}. {found.get('try', '')}".strip(" ."))
-        return found
-
-    def _open_parts(self, task: str) -> list[str]:
+    def _blockers(self, task: str) -> list[str]:
         """Describe what the change is still waiting for. Empty when it is complete."""
-        open_parts = []
-        serving = {name: x for name, x in self._members().items() if not x["closed"]}
+        serving = self._serving()
         if not serving:
             return ["no node is serving requests"]
-        told = self._admin.status(
-            {name: self._nodes[name] for name in serving}, reports.TASKS, ROUND_S
-        )
-        for name in serving:
-            tasks = reply["tasks"] if (reply := told.get(name)) else []
-            found = [x for x in tasks if x["task"] == task]
-            if not found:
-                open_parts.append(f"{name} has not received the task yet")
-                continue
-            state = found[0]["state"]
-            if state in ("aborted", "superseded"):
-                raise ChangeFailed(f"task {task} was {state}")
-            if state != "done":
-                done = f"{name} has {found[0]['arcs_done']} of {found[0]['arcs']} partitions done"
-                open_parts.append("; ".join([done, *found[0]["waiting"][:1]]))
-        for name, answer in serving.items():
-            leaving = [x["node"] for x in answer["members"] if x["status"] == "leaving"]
-            if leaving:
-                open_parts.append(
-                    f"{', '.join(leaving)} {_is(leaving)} still leaving (from {name})"
+        addresses = {node.name: node.address for node in serving}
+        replies = self._connection.transport.status(addresses, reports.TASKS, ROUND_S)
+        blockers = []
+        for name in addresses:
+            tasks = reply["tasks"] if (reply := replies.get(name)) else []
+            report = next((x for x in tasks if x["task"] == task), None)
+            if report is None:
+                blockers.append(f"{name} has not received the task yet")
+            elif report["state"] in ("aborted", "superseded"):
+                raise ChangeFailed(f"task {task} was {report['state']}")
+            elif report["state"] != "done":
+                done = f"{name} has {report['arcs_done']} of {report['arcs']} partitions done"
+                blockers.append("; ".join([done, *report["waiting"][:1]]))
+        for node in serving:
+            if leaving := [name for name, x in node.members.items() if x["status"] == "leaving"]:
+                blockers.append(
+                    f"{', '.join(leaving)} {_is(leaving)} still leaving (from {node.name})"
                 )
-        return open_parts
+        return blockers
+
+
+@contextmanager
+def _as_change_failed(contact: ContactNode, verb: str) -> Iterator[None]:
+    """Convert the errors of a request to the one that `dynamo.local` documents."""
+    try:
+        yield
+    except Refused as refusal:
+        raise ChangeFailed(f"{refusal}. {refusal.then}".strip(" .")) from None
+    except Unfinished:
+        raise ChangeFailed(
+            f"{contact.name} did not respond to {verb!r}, which may have taken effect"
+        ) from None
 
 
 def _is(names: list[str]) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def hashes(admin: AdminTransport, nodes: Mapping[str, Address]) -> dict[str, str]:
+def state_hashes(transport: AdminTransport, nodes: Mapping[str, Address]) -> dict[str, str]:
     """Each responding node's hash of the ring state. The hashes are equal when the nodes agree."""
-    answers = admin.status(nodes, reports.MEMBERS, ROUND_S)
-    return {name: answer["hash"] for name, answer in answers.items() if "hash" in answer}
+    views = transport.status(nodes, reports.MEMBERS, ROUND_S)
+    return {name: view["hash"] for name, view in views.items() if "hash" in view}

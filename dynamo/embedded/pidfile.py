@@ -10,10 +10,11 @@ import fcntl
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+
+from dynamo.admin.progress import wait_until
 
 LOOK_S = 0.01  # polling interval
 # How long to retry a lock, because a process that tests the lock holds it briefly.
@@ -141,9 +142,4 @@ def is_paused(pid: int) -> bool:
 
 def until(condition: Callable[[], bool], seconds: float) -> bool:
     """Wait up to `seconds` for a condition, and return whether it became true."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(LOOK_S)
-    return True
+    return wait_until(condition, seconds, LOOK_S)

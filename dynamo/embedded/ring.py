@@ -14,14 +14,14 @@ They still tolerate a busy two-core machine that stalls a process for a few hund
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dynamo.admin.ring_change import Changing
+from dynamo.admin.progress import wait_until
+from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
 from dynamo.embedded.layout import Place
@@ -229,12 +229,12 @@ class Ring(Life):
         deciding = self._deciding(removed)
         dead = [change["node"] for change in listed if change["verb"] in ("remove", "replace")]
         self._await_noticed([name for name in dead if name not in self._reachable()], deciding)
-        changing = Changing(self._asking, self._addresses(deciding), as_seconds(timeout))
-        task, plan = changing.commit(listed)
+        ring_change = RingChange(self._asking, self._addresses(deciding), as_seconds(timeout))
+        task, plan = ring_change.commit(listed)
         try:
-            changing.await_done(task)
+            ring_change.await_done(task)
         finally:
-            for name in changing.gone():
+            for name in ring_change.departed():
                 self._let_go(name)
         return plan
 
@@ -244,12 +244,13 @@ class Ring(Life):
         Otherwise, `remove` directly after `kill` could be rejected because the node appears to be
         up.
         """
-        deadline = time.monotonic() + NOTICED_S
-        while dead and time.monotonic() < deadline:
-            answers = self._ask_status(deciding, 1.0).values()
-            if not any(answer["peers"].get(name) == "up" for answer in answers for name in dead):
-                return
-            time.sleep(0.05)
+
+        def is_detected() -> bool:
+            statuses = self._ask_status(deciding, 1.0).values()
+            return not any(x["peers"].get(name) == "up" for x in statuses for name in dead)
+
+        if dead:
+            wait_until(is_detected, NOTICED_S, 0.05)
 
     def leave(self, *names: str, timeout: Seconds = CHANGE_S) -> None:
         """Decommission running nodes: hand off their data, then stop them."""

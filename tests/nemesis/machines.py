@@ -21,7 +21,7 @@ from typing import Any, Self
 
 import msgspec
 
-from dynamo.admin.ring_change import Changing
+from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.layout import Place
@@ -235,7 +235,7 @@ class Machines(Ring):
 
     def commit(self, change: dict[str, str], timeout: float) -> None:
         """Commit a membership change. Raises ChangeFailed on a refusal or timeout."""
-        Changing(self._asking, self._addresses(self.up), timeout).commit([change])
+        RingChange(self._asking, self._addresses(self.up), timeout).commit([change])
 
     def standing(self, name: str) -> str:
         """Return a node's status ("out", "in", "leaving", ...) according to most running nodes."""

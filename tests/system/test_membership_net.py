@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.admin.ring_change import ChangeFailed, hashes
+from dynamo.admin.ring_change import ChangeFailed, state_hashes
 from dynamo.admin.transport import REQ
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
@@ -83,7 +83,9 @@ def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
 
 def check_whole(ring: Ring, names: list[str] | None = None) -> None:
     """Check that all nodes agree on a stable ring, replicas are equal, and no rows are orphaned."""
-    assert soon(lambda: len(set(hashes(ring._asking, ring._addresses(ring.nodes)).values())) == 1)
+    assert soon(
+        lambda: len(set(state_hashes(ring._asking, ring._addresses(ring.nodes)).values())) == 1
+    )
     tables = [(x["registers"], x["goals"]) for x in ask(ring, "table").values()]
     assert len(tables) == len(ring.nodes)
     assert all(table == tables[0] for table in tables)
