@@ -17,10 +17,10 @@ from dynamo.bench.results import oplog
 from dynamo.bench.results.document import run_document
 from dynamo.bench.results.summary import Json, summarize
 from dynamo.bench.workloads.definition import Workload
-from dynamo.embedded.layout import KNOBS, LOCAL
+from dynamo.embedded.layout import CORE_DEFAULTS, LOCAL
 
 # Undoes the short timers and the small partition count that `dynamo.local` uses for tests.
-PRODUCTION: Json = {name: KNOBS[name] for name in LOCAL}
+PRODUCTION: Json = {name: CORE_DEFAULTS[name] for name in LOCAL}
 PROBE_S, PROBE_WARM_UP_S = 2.0, 0.3
 STALL_SHARE = 0.25  # a probe with fewer misses may have hit a single stall, not an overload
 # An overload leaves its hot keys with large version vectors, which would slow every later step of

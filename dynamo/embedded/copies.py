@@ -17,21 +17,21 @@ from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.cluster.ring import Member
-from dynamo.embedded.layout import HOST, Place
+from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.storage.file_identity import birth_of, is_same
 
-PLACE = "ring.place"
+LOCATION_FILE = "ring.place"
 SECRET = "cluster.secret"
 # Files that identify the original's processes or let other users find them.
-LEFT_OUT = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*", "ring.run/sole")
+RUNTIME_FILES = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*", "ring.run/sole")
 
 
-def note(path: Path) -> None:
+def record_location(path: Path) -> None:
     """Record the directory's path and identity."""
     text = json.dumps({"path": str(path), "born": birth_of(path)}) + "\n"
-    file = path / PLACE
+    file = path / LOCATION_FILE
     if not file.exists() or file.read_text("utf-8") != text:
-        draft = path / f"{PLACE}.new"
+        draft = path / f"{LOCATION_FILE}.new"
         draft.write_text(text, "utf-8")
         draft.replace(file)
 
@@ -39,21 +39,21 @@ def note(path: Path) -> None:
 def is_copy(path: Path) -> bool:
     """Return whether the ring was last opened in another directory. False if there is no record."""
     try:
-        noted = json.loads((path / PLACE).read_text("utf-8"))
+        noted = json.loads((path / LOCATION_FILE).read_text("utf-8"))
         return noted["path"] != str(path) and not is_same(noted["born"], birth_of(path))
     except (OSError, ValueError, KeyError, TypeError):
         return False
 
 
-def leave_out(path: Path) -> None:
+def delete_runtime_files(path: Path) -> None:
     """Delete the files that refer to the original's processes."""
-    for pattern in LEFT_OUT:
+    for pattern in RUNTIME_FILES:
         for file in path.glob(pattern):
             file.unlink()
 
 
-def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None:
-    """Convert the nodes of a copy into an independent ring on the ports in `places`.
+def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, n: int) -> None:
+    """Convert the nodes of a copy into an independent ring on the ports in `entries`.
 
     Safe to repeat after an interruption: the new secret is deterministic and is written last.
     Raises ConfigurationError.
@@ -68,12 +68,12 @@ def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None
         if before is None:
             return  # no node has ever started
         secret = rehome.derived(before, str(path), birth_of(path))
-        folders = {place.name: path / place.name / "data" for place in places}
+        folders = {entry.name: path / entry.name / "data" for entry in entries}
         held = {name: data for name, data in folders.items() if (data / "CURRENT").exists()}
         weights = rehome.weights(next(iter(held.values()))) if held else {}
         members = [
             Member(x.name, HOST, x.client_port, x.peer_port, x.zone, weights.get(x.name, 1))
-            for x in places
+            for x in entries
         ]
         relabel = partial(re.sub, r"/[0-9a-f]+,", f"/{secret.id},")
         for name, data in held.items():

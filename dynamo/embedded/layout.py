@@ -33,7 +33,7 @@ LOCAL = {
 }
 IN_CLUSTER = ("n", "r", "w", "partitions")
 IN_NODE = ("interval_ms", "requests_per_s", "log", "log_level")
-KNOBS = {item.name: item.default for item in fields(Config)}
+CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
 HOST = "127.0.0.1"
 
@@ -42,7 +42,7 @@ class InUse(ConfigurationError):
     """The ring at this path is already running with other settings, or in another container."""
 
 
-class Place(NamedTuple):
+class NodeEntry(NamedTuple):
     """A node's entry in `ring.json`. A port of 0 is not assigned yet."""
 
     name: str
@@ -64,10 +64,10 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
             f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}"
         )
     for name in options:
-        if name not in KNOBS and name not in IN_NODE:
-            raise ConfigurationError(unknown("option", name, [*KNOBS, *IN_NODE]))
+        if name not in CORE_DEFAULTS and name not in IN_NODE:
+            raise ConfigurationError(unknown("option", name, [*CORE_DEFAULTS, *IN_NODE]))
     try:
-        config = Config(**{k: v for k, v in with_defaults(options).items() if k in KNOBS})
+        config = Config(**{k: v for k, v in with_defaults(options).items() if k in CORE_DEFAULTS})
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
     for level in ("r", "w"):
@@ -89,7 +89,7 @@ def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
 
 def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the configuration sections that all nodes share."""
-    knobs = {name: options[name] for name in KNOBS if name in options}
+    tuning = {name: options[name] for name in CORE_DEFAULTS if name in options}
     return {
         "node": {
             "durability": durability,
@@ -99,13 +99,13 @@ def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, An
         "cluster": {
             "name": "local",
             "secret_file": "../cluster.secret",
-            **{name: knobs.pop(name) for name in IN_CLUSTER if name in knobs},
+            **{name: tuning.pop(name) for name in IN_CLUSTER if name in tuning},
         },
-        "tuning": knobs,
+        "tuning": tuning,
     }
 
 
-def whole_path(path: str | Path) -> Path:
+def resolve_path(path: str | Path) -> Path:
     """Resolve `path`, expanding `~` unless a ring exists at the literal path.
 
     Release 0.1.0 did not expand it, and its rings must still open.
@@ -119,69 +119,77 @@ def whole_path(path: str | Path) -> Path:
         raise ConfigurationError(f"path {str(path)!r}: {error}") from None
 
 
-def founders(nodes: int, zones: Sequence[str]) -> list[Place]:
+def initial_members(nodes: int, zones: Sequence[str]) -> list[NodeEntry]:
     """The nodes of a new ring."""
     numbers = range(nodes)
-    return [Place(f"n{at + 1}", zones[at % len(zones)] if zones else "") for at in numbers]
+    return [NodeEntry(f"n{at + 1}", zones[at % len(zones)] if zones else "") for at in numbers]
 
 
-def recall(path: Path, new: list[Place], options: dict[str, Any], is_counted: bool) -> list[Place]:
+def load_layout(
+    path: Path, new: list[NodeEntry], options: dict[str, Any], has_fixed_size: bool
+) -> list[NodeEntry]:
     """Return the nodes of the ring at `path`, or `new` if there is none.
 
-    Raises ConfigurationError if the layout differs. The node count matters only if `is_counted`.
+    Raises ConfigurationError if the layout differs. The node count matters only if
+    `has_fixed_size`.
     """
     file = path / "ring.json"
     if not file.exists():
         return new
-    found = json.loads(file.read_text())
-    places = [Place(*place) for place in found.pop("places", ())] or new
-    shape = _shape(len(new) if is_counted else found["nodes"], options)
-    if found != shape:
+    saved = json.loads(file.read_text())
+    entries = [NodeEntry(*entry) for entry in saved.pop("places", ())] or new
+    shape = _dimensions(len(new) if has_fixed_size else saved["nodes"], options)
+    if saved != shape:
         raise ConfigurationError(
-            f"{path} holds a ring with {_words(found)}, not {_words(shape)}: use the same settings "
-            "or another path. To resize a ring, open it and call `add_node` and `change`"
+            f"{path} holds a ring with {_settings_text(saved)}, not {_settings_text(shape)}: use "
+            "the same settings or another path. To resize a ring, open it and call `add_node` and "
+            "`change`"
         )
-    return places
+    return entries
 
 
-def check_running(path: Path, now: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
     """Raise InUse if the ring running at `path` is unreachable or has other settings."""
-    if now["network"] != namespace("net"):
+    if running["network"] != namespace("net"):
         raise InUse(
             f"{path} is in use in another container, whose ports cannot be reached from here: run "
             "a node that both can reach (`dynamo config init`), and connect to that"
         )
-    found = {"nodes": len(now["nodes"]), "durability": now["durability"], **now["options"]}
-    names = [name for name in {**wanted, **found} if name not in ("log", "log_level")]
-    mine, theirs = ({x: y.get(x, KNOBS.get(x)) for x in names} for y in (wanted, found))
+    actual = {
+        "nodes": len(running["nodes"]),
+        "durability": running["durability"],
+        **running["options"],
+    }
+    names = [name for name in {**wanted, **actual} if name not in ("log", "log_level")]
+    mine, theirs = ({x: y.get(x, CORE_DEFAULTS.get(x)) for x in names} for y in (wanted, actual))
     other = [name for name in names if mine[name] != theirs[name]]
     if other:
-        ports = {x.name: x.client_port for x in map(Place._make, now["places"])}
-        seeds = ",".join(f"{HOST}:{ports[name]}" for name in now["nodes"])
+        ports = {x.name: x.client_port for x in map(NodeEntry._make, running["places"])}
+        seeds = ",".join(f"{HOST}:{ports[name]}" for name in running["nodes"])
         raise InUse(
-            f"{path} is in use as a ring with {_words({x: theirs[x] for x in other})}, not "
-            f"{_words({x: mine[x] for x in other})}: use the same settings, or call "
+            f"{path} is in use as a ring with {_settings_text({x: theirs[x] for x in other})}, not "
+            f"{_settings_text({x: mine[x] for x in other})}: use the same settings, or call "
             f'dynamo.connect("dynamo://{seeds}"). To change the settings, first close the ring '
             "in every process, including this one"
         )
 
 
-def remember(path: Path, places: Iterable[Place], options: dict[str, Any]) -> None:
-    """Save the layout for `recall`."""
-    listed = list(places)
-    shape = _shape(len(listed), options) | {"places": listed}
+def save_layout(path: Path, entries: Iterable[NodeEntry], options: dict[str, Any]) -> None:
+    """Save the layout for `load_layout`."""
+    listed = list(entries)
+    shape = _dimensions(len(listed), options) | {"places": listed}
     draft = path / "ring.json.new"
     draft.write_text(json.dumps(shape) + "\n")
     draft.replace(path / "ring.json")
 
 
-def _shape(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
+def _dimensions(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
     return {
         "nodes": nodes,
-        "n": options.get("n", KNOBS["n"]),
+        "n": options.get("n", CORE_DEFAULTS["n"]),
         "partitions": options["partitions"],
     }
 
 
-def _words(shape: dict[str, Any]) -> str:
+def _settings_text(shape: dict[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in shape.items())

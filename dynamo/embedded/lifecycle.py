@@ -28,7 +28,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import after_atexit
 from dynamo.embedded import copies, layout
-from dynamo.embedded.layout import HOST, Place
+from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import namespace
 from dynamo.embedded.processes import (
     NodeFailed,
@@ -38,21 +38,21 @@ from dynamo.embedded.processes import (
     free_ports,
     has_crashed,
 )
-from dynamo.embedded.sharing import Share, members
+from dynamo.embedded.sharing import RingLease, members
 from dynamo.embedded.supervisor import Supervisor, log
 from dynamo.net.addresses import Address
 
-ASK_S = 5.0
+REQUEST_S = 5.0
 START_TRIES = 5
 READY_S = 60.0
 # While a peer is down, some partitions cannot sync, so a node is ready once it serves.
-READY_ALONE_S = 3.0
+READY_DEGRADED_S = 3.0
 # How long closing waits for the lock. The nodes notice the last user's exit in any case.
 LEAVE_S = 10.0
 NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
 
 
-class Life:
+class RingLifecycle:
     """Opens, shares and closes a ring, and tracks its node processes."""
 
     def __init__(
@@ -63,23 +63,23 @@ class Life:
         options: dict[str, Any],
         zones: Sequence[str] = (),
     ) -> None:
-        self._is_counted = nodes is not None  # otherwise an existing ring may have any size
+        self._has_fixed_size = nodes is not None  # otherwise an existing ring may have any size
         self._count = count = layout.NODES if nodes is None else nodes
         layout.check(count, durability, options)
         self._zones = list(zones)
         self._members = [f"n{number}" for number in range(1, count + 1)]
         self._options = layout.with_defaults(options)
         self._durability = durability
-        self._given_path = None if path is None else layout.whole_path(path)
+        self._given_path = None if path is None else layout.resolve_path(path)
         # Every node that was started, including former members and nodes that have not joined.
         self._processes: dict[str, NodeProcess] = {}
-        self._places: dict[str, Place] = {}
+        self._entries: dict[str, NodeEntry] = {}
         self._sides: dict[str, int] = {}  # node -> side of the network partition; default -1
-        self._cut = False
+        self._is_partitioned = False
         self._path: Path | None = None  # set while the ring is open or opening
-        self._share: Share | None = None
-        self._admin: AdminTransport | None = None
-        self._leaver: weakref.finalize[..., Any] | None = None
+        self._lease: RingLease | None = None
+        self._open_transport: AdminTransport | None = None
+        self._finalizer: weakref.finalize[..., Any] | None = None
         self._supervisor: Supervisor | None = None
         self._opening = threading.RLock()
         self._is_open = self._is_entered = self._was_closed = False
@@ -89,7 +89,7 @@ class Life:
     def nodes(self) -> list[str]:
         """The names of the members."""
         if self._is_open:
-            self._catch_up()
+            self._reload_layout()
         return self._members
 
     # --- open and close ---------------------------------------------------------------------------
@@ -132,19 +132,19 @@ class Life:
 
         Closing a closed ring does nothing.
         """
-        if self._leaver is not None:
+        if self._finalizer is not None:
             if self._given_path is not None:
-                self._collect()
-            self._leaver.detach()
-            _release(self._share)  # a forked child leaves the parent's nodes and data alone
-        elif self._share is not None:
-            self._share.abandon()
+                self._finalize_unreferenced()
+            self._finalizer.detach()
+            _release(self._lease)  # a forked child leaves the parent's nodes and data alone
+        elif self._lease is not None:
+            self._lease.abandon()
         self._processes.clear()
-        self._admin = self._share = self._path = self._leaver = None
-        self._sides, self._cut = {}, False
+        self._open_transport = self._lease = self._path = self._finalizer = None
+        self._sides, self._is_partitioned = {}, False
         self._is_open, self._is_entered, self._was_closed = False, False, True
 
-    def _collect(self) -> None:
+    def _finalize_unreferenced(self) -> None:
         """Finalize unreferenced rings on this path now, so that they do not count as users.
 
         A notebook creates one each time a cell runs, and its client holds it in a reference cycle.
@@ -152,7 +152,7 @@ class Life:
         if any(x is not self and x._path == self._path for x in list(_rings)):
             gc.collect()
 
-    def _use(self) -> None:
+    def _ensure_open(self) -> None:
         """Open the ring on first use. Raises RuntimeError if it was closed."""
         if self._is_open:
             return
@@ -163,58 +163,58 @@ class Life:
                 self.open()
 
     def _open(self) -> None:
-        inherited = self._share
+        inherited = self._lease
         self._path = self._given_path or Path(tempfile.mkdtemp(prefix="dynamo-"))
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._admin = AdminTransport()
-        self._share = share = Share(self._path)
+        self._open_transport = AdminTransport()
+        self._lease = lease = RingLease(self._path)
         self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
-        _leavers[share] = partial(
-            _leave, share, self._path, self._processes, self._supervisor, os.getpid()
+        _cleanups[lease] = partial(
+            _leave, lease, self._path, self._processes, self._supervisor, os.getpid()
         )
-        self._leaver = weakref.finalize(self, _release, share)
-        self._leaver.atexit = False  # `atexit` functions may still want to use the ring
+        self._finalizer = weakref.finalize(self, _release, lease)
+        self._finalizer.atexit = False  # `atexit` functions may still want to use the ring
         _release_at_exit(os.getpid())
         try:
-            self._join_or_found(share)
+            self._join_or_create(lease)
         except layout.InUse:
-            share.leave()  # retry, in case only unreferenced Ring objects were using it
-            self._collect()
-            self._join_or_found(share)
+            lease.leave()  # retry, in case only unreferenced Ring objects were using it
+            self._finalize_unreferenced()
+            self._join_or_create(lease)
         if inherited is not None:
             inherited.abandon()
         self._await_ready([name for name in self._reachable() if name in self.nodes])
 
-    def _join_or_found(self, share: Share) -> None:
-        with share.alone():
+    def _join_or_create(self, lease: RingLease) -> None:
+        with lease.locked():
             copied = copies.is_copy(self.path)
             if copied:
-                copies.leave_out(self.path)
-            if share.join():
+                copies.delete_runtime_files(self.path)
+            if lease.join():
                 self._join()
             else:
-                share.found()
-                self._found(copied)
+                lease.create()
+                self._create(copied)
 
-    def _found(self, copied: bool) -> None:
-        places = layout.founders(self._count, self._zones)
+    def _create(self, copied: bool) -> None:
+        entries = layout.initial_members(self._count, self._zones)
         if self._durability != "memory":
-            places = layout.recall(self.path, places, self._options, self._is_counted)
+            entries = layout.load_layout(self.path, entries, self._options, self._has_fixed_size)
         if copied:
-            ports = iter(free_ports(2 * len(places)))  # the original may still use its ports
-            places = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in places]
-            n = self._options.get("n", layout.KNOBS["n"])
-            copies.settle(self.path, places, self._options["partitions"], n)
-        copies.note(self.path)
-        self._places = {place.name: place for place in places}
-        self._members = list(self._places)
+            ports = iter(free_ports(2 * len(entries)))  # the original may still use its ports
+            entries = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in entries]
+            n = self._options.get("n", layout.CORE_DEFAULTS["n"])
+            copies.make_independent(self.path, entries, self._options["partitions"], n)
+        copies.record_location(self.path)
+        self._entries = {entry.name: entry for entry in entries}
+        self._members = list(self._entries)
         self._launch_members()
 
     def _join(self) -> None:
-        self._catch_up()
+        self._reload_layout()
         if not any(process.running for process in self._processes.values()):
             # All nodes have crashed. Restart them, since the other users need them too.
-            self._places = {name: self._places[name] for name in self._members}
+            self._entries = {name: self._entries[name] for name in self._members}
             self._launch_members()
 
     def _launch_members(self) -> None:
@@ -232,77 +232,79 @@ class Life:
                 # Another program took a port between the probe and the node's bind.
                 for process in self._processes.values():
                     process.kill()
-                self._places = {name: x._replace(client_port=0) for name, x in self._places.items()}
+                self._entries = {
+                    name: x._replace(client_port=0) for name, x in self._entries.items()
+                }
                 if attempt == START_TRIES:
                     raise
-        self._remember()
+        self._publish_layout()
 
     # --- state shared with other users
 
-    def _remember(self) -> None:
+    def _publish_layout(self) -> None:
         """Save the ring's layout for current and future users."""
         if self._durability != "memory":
-            inside = [self._places[name] for name in self._members]
-            layout.remember(self.path, inside, self._options)
-        assert self._share is not None
-        self._share.tell(
+            inside = [self._entries[name] for name in self._members]
+            layout.save_layout(self.path, inside, self._options)
+        assert self._lease is not None
+        self._lease.publish(
             {
                 "durability": self._durability,
                 "options": self._options,
                 "nodes": self._members,
-                "places": list(self._places.values()),
+                "places": list(self._entries.values()),
                 "sides": self._sides,
-                "cut": self._cut,
+                "cut": self._is_partitioned,
                 "network": namespace("net"),
             }
         )
 
-    def _catch_up(self) -> None:
+    def _reload_layout(self) -> None:
         """Load changes made by other users."""
-        now = self._share.news() if self._share is not None else None
-        if now is None:
+        running = self._lease.read_if_changed() if self._lease is not None else None
+        if running is None:
             return
         if not self._is_open:
-            count = self._count if self._is_counted else len(now["nodes"])
+            count = self._count if self._has_fixed_size else len(running["nodes"])
             mine = {"nodes": count, "durability": self._durability, **self._options}
-            layout.check_running(self.path, now, mine)
-        for place in [Place(*place) for place in now["places"]]:
-            if self._places.get(place.name) != place or place.name not in self._processes:
-                self._add_process(place)
-        self._members = now["nodes"]
-        self._sides, self._cut = now["sides"], now["cut"]
+            layout.check_running(self.path, running, mine)
+        for entry in [NodeEntry(*entry) for entry in running["places"]]:
+            if self._entries.get(entry.name) != entry or entry.name not in self._processes:
+                self._add_process(entry)
+        self._members = running["nodes"]
+        self._sides, self._is_partitioned = running["sides"], running["cut"]
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         """Hold the ring's lock, with an up-to-date view of its layout."""
-        self._use()
-        assert self._share is not None
-        with self._share.alone():
-            self._catch_up()
+        self._ensure_open()
+        assert self._lease is not None
+        with self._lease.locked():
+            self._reload_layout()
             yield
 
     # --- node processes
 
     def _launch_all(self) -> None:
         self._processes.clear()
-        ports = [port for x in self._places.values() for port in (x.client_port, x.peer_port)]
+        ports = [port for x in self._entries.values() for port in (x.client_port, x.peer_port)]
         if not all(ports) or not are_free(ports):
-            ports = free_ports(2 * len(self._places))
-        for place in list(self._places.values()):
+            ports = free_ports(2 * len(self._entries))
+        for entry in list(self._entries.values()):
             client_port, peer_port, *ports = ports
-            self._add_process(place._replace(client_port=client_port, peer_port=peer_port))
+            self._add_process(entry._replace(client_port=client_port, peer_port=peer_port))
         for process in self._processes.values():
             process.launch(self._config_of(process.name))
         for process in self._processes.values():
             process.await_serving()
 
-    def _launch_one(self, place: Place) -> None:
+    def _launch_one(self, entry: NodeEntry) -> None:
         for attempt in range(1, START_TRIES + 1):
             client_port, peer_port = free_ports(2)
             process = self._add_process(
-                place._replace(client_port=client_port, peer_port=peer_port)
+                entry._replace(client_port=client_port, peer_port=peer_port)
             )
-            process.launch(self._config_of(place.name))
+            process.launch(self._config_of(entry.name))
             try:
                 return process.await_serving()
             except PortTaken:
@@ -312,10 +314,10 @@ class Life:
 
     def _restart(self, name: str) -> None:
         """Restart a crashed node, unless another user has dealt with it or the ring is closing."""
-        share, supervisor = self._share, self._supervisor
-        if share is None or supervisor is None or supervisor.stopped:
+        lease, supervisor = self._lease, self._supervisor
+        if lease is None or supervisor is None or supervisor.stopped:
             return
-        with share.alone():
+        with lease.locked():
             if supervisor.stopped:
                 return
             process, directory = self._process(name), self.path / name
@@ -324,7 +326,7 @@ class Life:
             log.warning("node %s crashed; restarting it (see %s)", name, directory / "node.log")
             process.launch(self._config_of(name))
             process.await_serving()
-            if self._cut:
+            if self._is_partitioned:
                 self._apply_faults([name])
 
     def _discover(self) -> list[str]:
@@ -336,60 +338,64 @@ class Life:
 
     def _apply_faults(self, names: list[str]) -> None:
         blocked = {name: self._blocked_at(name) for name in names}
-        done = self._asking.faults(blocked, self._addresses(names), ASK_S)
+        done = self._transport.faults(blocked, self._addresses(names), REQUEST_S)
         for name in names:
             if name not in done:
-                raise NodeFailed(f"{name} did not confirm the network partition within {ASK_S:g} s")
+                raise NodeFailed(
+                    f"{name} did not confirm the network partition within {REQUEST_S:g} s"
+                )
 
-    def _add_process(self, place: Place) -> NodeProcess:
-        client, peer = Address(HOST, place.client_port), Address(HOST, place.peer_port)
-        if place.name in self._processes:
-            self._processes[place.name].leave()
-        self._places[place.name] = place
-        assert self._share is not None
-        made = NodeProcess(place.name, self.path / place.name, client, peer, self._share.lifeline)
-        self._processes[place.name] = made
-        return made
+    def _add_process(self, entry: NodeEntry) -> NodeProcess:
+        client, peer = Address(HOST, entry.client_port), Address(HOST, entry.peer_port)
+        if entry.name in self._processes:
+            self._processes[entry.name].leave()
+        self._entries[entry.name] = entry
+        assert self._lease is not None
+        process = NodeProcess(
+            entry.name, self.path / entry.name, client, peer, self._lease.open_stdin
+        )
+        self._processes[entry.name] = process
+        return process
 
     def _config_of(self, name: str) -> dict[str, Any]:
         """A node's configuration. Initial members list each other; later ones join by seeds."""
-        found: dict[str, Any] = layout.sections(self._durability, self._options)
+        sections: dict[str, Any] = layout.sections(self._durability, self._options)
         others = [self._processes[other] for other in self.nodes if other != name]
-        if self._places[name].founder or not others:  # a sole remaining node has the ring on disk
-            found["members"] = {
-                place.name: {
-                    "client": f"{HOST}:{place.client_port}",
-                    "peer": f"{HOST}:{place.peer_port}",
-                    "zone": place.zone,
+        if self._entries[name].founder or not others:  # a sole remaining node has the ring on disk
+            sections["members"] = {
+                entry.name: {
+                    "client": f"{HOST}:{entry.client_port}",
+                    "peer": f"{HOST}:{entry.peer_port}",
+                    "zone": entry.zone,
                 }
-                for place in self._places.values()
-                if place.founder or place.name == name
+                for entry in self._entries.values()
+                if entry.founder or entry.name == name
             }
         else:
-            found["node"]["zone"] = self._places[name].zone
-            found["cluster"]["seeds"] = [str(process.peer) for process in others]
-        return found
+            sections["node"]["zone"] = self._entries[name].zone
+            sections["cluster"]["seeds"] = [str(process.peer) for process in others]
+        return sections
 
     @property
     def path(self) -> Path:
         """The ring's directory."""
-        self._use()
+        self._ensure_open()
         if self._path is None:
             raise RuntimeError(NOT_OPEN)
         return self._path
 
     def _process(self, name: str) -> NodeProcess:
-        self._use()
-        self._catch_up()
+        self._ensure_open()
+        self._reload_layout()
         if name not in self._processes:
             raise ValueError(f"no node {name!r}; this ring has {', '.join(self.nodes)}")
         return self._processes[name]
 
     def _reachable(self) -> list[str]:
         """The nodes that are running and not paused, including former members."""
-        self._use()
-        self._catch_up()
-        return [name for name, process in self._processes.items() if process.answers]
+        self._ensure_open()
+        self._reload_layout()
+        return [name for name, process in self._processes.items() if process.is_responsive]
 
     def _await_ready(self, names: list[str]) -> None:
         """Wait until `names` are synced, and they and their reachable peers see each other as up.
@@ -399,9 +405,9 @@ class Life:
         """
         names = [name for name in names if name in self.nodes]
         others = [name for name in self._reachable() if name in self.nodes]
-        whole = len(others) == len(self.nodes) and not self._cut
+        whole = len(others) == len(self.nodes) and not self._is_partitioned
         began = time.monotonic()
-        deadline = began + (READY_S if whole else READY_ALONE_S)
+        deadline = began + (READY_S if whole else READY_DEGRADED_S)
         while not self._are_ready(names, others):
             for name in names:
                 self._process(name).check_alive()
@@ -413,15 +419,15 @@ class Life:
             time.sleep(max(0.02, min(0.5, (time.monotonic() - began) / 10)))
 
     def _are_ready(self, names: list[str], others: list[str]) -> bool:
-        answers = self._ask_status(others, 1.0)
+        statuses = self._query_status(others, 1.0)
         for name in names:
-            mine = answers.get(name)
+            mine = statuses.get(name)
             if mine is None or not mine["ready"]:
                 return False
             for other in others:
                 if other == name or other in self._blocked_at(name):
                     continue
-                theirs = answers.get(other, {"peers": {}})
+                theirs = statuses.get(other, {"peers": {}})
                 if not mine["peers"].get(other) == theirs["peers"].get(name) == "up":
                     return False
         return True
@@ -432,17 +438,17 @@ class Life:
         return [other for other in self._processes if side(other, -1) != side(name, -1)]
 
     @property
-    def _asking(self) -> AdminTransport:
-        self._use()
-        if self._admin is None:
+    def _transport(self) -> AdminTransport:
+        self._ensure_open()
+        if self._open_transport is None:
             raise RuntimeError(NOT_OPEN)
-        return self._admin
+        return self._open_transport
 
     def _addresses(self, names: Iterable[str]) -> dict[str, Address]:
         return {name: self._process(name).client for name in names}
 
-    def _ask_status(self, names: list[str], timeout: float) -> dict[str, dict[str, Any]]:
-        return self._asking.status(self._addresses(names), "status", timeout)
+    def _query_status(self, names: list[str], timeout: float) -> dict[str, dict[str, Any]]:
+        return self._transport.status(self._addresses(names), "status", timeout)
 
     def __repr__(self) -> str:
         return f"<Ring {', '.join(self._members)}{'' if self._path else ' (closed)'}>"
@@ -454,18 +460,18 @@ class Life:
         self._opening = threading.RLock()  # another thread of the parent may have held it
         for process in self._processes.values():
             process.forget()
-        if self._share is not None:
-            self._share.forked()
-        if self._given_path is not None and self._leaver is not None:
-            self._leaver.detach()
-            _leavers.pop(self._share, None)
-            self._path = self._leaver = self._supervisor = None
+        if self._lease is not None:
+            self._lease.forked()
+        if self._given_path is not None and self._finalizer is not None:
+            self._finalizer.detach()
+            _cleanups.pop(self._lease, None)
+            self._path = self._finalizer = self._supervisor = None
             self._processes = {}
             self._is_open = self._is_entered = False
 
 
 def _leave(
-    share: Share,
+    lease: RingLease,
     path: Path,
     processes: Mapping[str, NodeProcess],
     supervisor: Supervisor | None,
@@ -479,14 +485,14 @@ def _leave(
             process.forget()
         return
     try:
-        if not share.is_removed:
-            with share.alone(LEAVE_S):
-                if share.is_last:
-                    share.leave()  # EOF also stops nodes that cannot be signalled from here
-                    share.end()
+        if not lease.is_removed:
+            with lease.locked(LEAVE_S):
+                if lease.is_last:
+                    lease.leave()  # EOF also stops nodes that cannot be signalled from here
+                    lease.stop_nodes()
                     for process in processes.values():
                         process.await_end()
-        elif share.is_last:
+        elif lease.is_last:
             for process in processes.values():
                 process.stop_child()
     except (NodeFailed, OSError):
@@ -494,24 +500,24 @@ def _leave(
     finally:
         for process in processes.values():
             process.leave()
-        share.leave()
+        lease.leave()
     if supervisor is None:  # a temporary ring
         shutil.rmtree(path, ignore_errors=True)
 
 
-_rings: weakref.WeakSet[Life] = weakref.WeakSet()
+_rings: weakref.WeakSet[RingLifecycle] = weakref.WeakSet()
 # The cleanup of each open ring. `weakref.finalize` alone stops working partway through `atexit`.
-_leavers: dict[Share | None, Callable[[], None]] = {}
+_cleanups: dict[RingLease | None, Callable[[], None]] = {}
 
 
-def _release(share: Share | None) -> None:
-    if (leave := _leavers.pop(share, None)) is not None:
+def _release(lease: RingLease | None) -> None:
+    if (leave := _cleanups.pop(lease, None)) is not None:
         leave()
 
 
 def _release_all() -> None:
-    for share in reversed(list(_leavers)):
-        _release(share)
+    for lease in reversed(list(_cleanups)):
+        _release(lease)
 
 
 @cache

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from dynamo.admin.progress import wait_until
 
-LOOK_S = 0.01  # polling interval
+POLL_S = 0.01  # polling interval
 # How long to retry a lock, because a process that tests the lock holds it briefly.
-TAKE_S = 0.5
+ACQUIRE_S = 0.5
 _START_TIME = 19  # in /proc/PID/stat, counted from the field after the command name
 
 
@@ -28,7 +28,7 @@ class PidFile:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def take(self) -> int:
+    def acquire(self) -> int:
         """Lock the file and return a descriptor for a new process, or -1 if one is running.
 
         On a file system without locks, only the parent can tell that the process is running.
@@ -37,29 +37,29 @@ class PidFile:
             # A child forked while the previous process was starting may hold the old file's lock.
             self._path.unlink(missing_ok=True)
         file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-        if not until(lambda: lock(file, fcntl.LOCK_EX), TAKE_S):
+        if not until(lambda: lock(file, fcntl.LOCK_EX), ACQUIRE_S):
             os.close(file)
             return -1
         return file
 
     @staticmethod
-    def name(file: int, pid: int) -> None:
+    def record_pid(file: int, pid: int) -> None:
         """Record the process that inherited this descriptor."""
-        os.write(file, f"{pid} {namespace('pid')} {_born(pid)}".encode())
+        os.write(file, f"{pid} {namespace('pid')} {_start_time(pid)}".encode())
 
     @property
     def runs(self) -> bool:
         """Return whether the process is running."""
-        runs, _ = self._look()
+        runs, _ = self._read()
         return runs
 
     @property
     def pid(self) -> int:
         """The process id, or 0 if it is not running or cannot be signalled from here."""
-        _, pid = self._look()
+        _, pid = self._read()
         return pid
 
-    def _look(self) -> tuple[bool, int]:
+    def _read(self) -> tuple[bool, int]:
         """Return whether the process is running, and its pid, or 0 if that is not usable here."""
         try:
             file = os.open(self._path, os.O_RDONLY)
@@ -71,11 +71,11 @@ class PidFile:
             text = os.read(file, 100).decode()
         finally:
             os.close(file)
-        pid, where, born = text.split(" ") if text else ("", "", "")
+        pid, where, started = text.split(" ") if text else ("", "", "")
         if not pid or where != namespace("pid"):
             return True, 0
         # A forked child may still hold an exited process's lock, and the pid may have been reused.
-        return (True, int(pid)) if born == _born(int(pid)) else (False, 0)
+        return (True, int(pid)) if started == _start_time(int(pid)) else (False, 0)
 
     def signal(self, number: int) -> None:
         """Signal the process, unless it has exited or cannot be signalled from here."""
@@ -88,7 +88,7 @@ class PidFile:
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
 
-    def end(self, seconds: float) -> bool:
+    def await_exit(self, seconds: float) -> bool:
         """Wait for the process to exit. After `seconds`, kill it and return False."""
         if until(lambda: not self.runs, seconds):
             return True
@@ -116,7 +116,7 @@ def namespace(kind: str) -> str:
         return ""
 
 
-def _born(pid: int) -> str:
+def _start_time(pid: int) -> str:
     """Return a process's start time in clock ticks, or "" if it or /proc does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[_START_TIME]
@@ -129,17 +129,17 @@ def is_paused(pid: int) -> bool:
     tasks = Path(f"/proc/{pid}/task")
     try:
         if tasks.is_dir():
-            told = [(task / "stat").read_text().rpartition(")")[2] for task in tasks.iterdir()]
+            states = [(task / "stat").read_text().rpartition(")")[2] for task in tasks.iterdir()]
         elif Path("/proc/self").exists():
             return False
         else:
             listed = ["ps", "-o", "state=", "-p", str(pid)]
-            told = [subprocess.run(listed, capture_output=True, text=True, check=False).stdout]
+            states = [subprocess.run(listed, capture_output=True, text=True, check=False).stdout]
     except OSError:  # the process or one of its threads has just exited
         return False
-    return all(text.strip().startswith("T") for text in told)
+    return all(text.strip().startswith("T") for text in states)
 
 
 def until(condition: Callable[[], bool], seconds: float) -> bool:
     """Wait up to `seconds` for a condition, and return whether it became true."""
-    return wait_until(condition, seconds, LOOK_S)
+    return wait_until(condition, seconds, POLL_S)

@@ -19,26 +19,26 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo.embedded.pidfile import TAKE_S, lock, until
+from dynamo.embedded.pidfile import ACQUIRE_S, lock, until
 
 
-class OutOfReach(Exception):
+class HoldersNotVisible(Exception):
     """The pipe is held by processes that this one cannot see."""
 
 
 def writing_end(path: Path) -> int:
     """Open a write end of the pipe at `path`. Raises OSError if there is no pipe."""
     # A non-blocking open for writing succeeds only while the pipe has a reader.
-    ear = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    read_end = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
     finally:
-        os.close(ear)
+        os.close(read_end)
 
 
 def reading_end(pipe: int) -> int:
     """Open a read end of a pipe, given its write end."""
-    return os.open(_of(os.getpid(), pipe), os.O_RDONLY | os.O_NONBLOCK)
+    return os.open(_proc_path(os.getpid(), pipe), os.O_RDONLY | os.O_NONBLOCK)
 
 
 def hide(pipe: int, file: Path) -> int:
@@ -53,7 +53,8 @@ def hide(pipe: int, file: Path) -> int:
     draft.unlink(missing_ok=True)
     held = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
     os.write(
-        held, f"{_ident(os.fstat(held))} {_ident(os.fstat(pipe))}\n{os.getpid()} {pipe}\n".encode()
+        held,
+        f"{_file_id(os.fstat(held))} {_file_id(os.fstat(pipe))}\n{os.getpid()} {pipe}\n".encode(),
     )
     lock(held, fcntl.LOCK_SH)
     draft.replace(file)
@@ -71,13 +72,13 @@ def find(file: Path, readers: Iterable[int]) -> tuple[int, int]:
     held = os.open(file, os.O_RDWR | os.O_APPEND)
     try:
         listed = file.read_text("utf-8").splitlines()
-        pipe = _reach(held, listed[:1] + [f"{pid} 0" for pid in readers] + listed[1:])
+        pipe = _open_through_holder(held, listed[:1] + [f"{pid} 0" for pid in readers] + listed[1:])
         if pipe >= 0:
             lock(held, fcntl.LOCK_SH)
             os.write(held, f"{os.getpid()} {pipe}\n".encode())
             return pipe, held
-        if not until(lambda: lock(held, fcntl.LOCK_EX), TAKE_S):
-            raise OutOfReach
+        if not until(lambda: lock(held, fcntl.LOCK_EX), ACQUIRE_S):
+            raise HoldersNotVisible
     except BaseException:
         os.close(held)
         raise
@@ -85,23 +86,23 @@ def find(file: Path, readers: Iterable[int]) -> tuple[int, int]:
     raise FileNotFoundError(file)
 
 
-def _reach(held: int, lines: list[str]) -> int:
+def _open_through_holder(held: int, lines: list[str]) -> int:
     """Open the pipe through a listed holder. Return -1 if none has it."""
     own, _, pipe = lines[0].partition(" ") if lines else ("", "", "")
-    if own != _ident(os.fstat(held)):
+    if own != _file_id(os.fstat(held)):
         return -1
     for line in reversed(lines[1:]):
         pid, _, descriptor = line.partition(" ")
         with suppress(OSError, ValueError):
-            path = _of(int(pid), int(descriptor))
-            if _ident(path.stat()) == pipe:  # the pid or descriptor may have been reused
+            path = _proc_path(int(pid), int(descriptor))
+            if _file_id(path.stat()) == pipe:  # the pid or descriptor may have been reused
                 return writing_end(path)
     return -1
 
 
-def _of(pid: int, descriptor: int) -> Path:
+def _proc_path(pid: int, descriptor: int) -> Path:
     return Path(f"/proc/{pid}/fd/{descriptor}")
 
 
-def _ident(found: os.stat_result) -> str:
-    return f"{found.st_dev}:{found.st_ino}"
+def _file_id(status: os.stat_result) -> str:
+    return f"{status.st_dev}:{status.st_ino}"

@@ -50,7 +50,7 @@ _NOT_INHERITED = (
 
 
 # Pids of child nodes left running for other users, which must be reaped later.
-_left: list[int] = []
+_detached_pids: list[int] = []
 
 
 class NodeFailed(DynamoError, RuntimeError):
@@ -74,14 +74,16 @@ class NodeProcess:
         directory: Path,
         client: Address,
         peer: Address,
-        lifeline: Callable[[], int] | None = None,
+        open_stdin: Callable[[], int] | None = None,
     ) -> None:
-        """`lifeline` opens the node's stdin, by default a pipe from this process. EOF stops it."""
+        """`open_stdin` opens the node's stdin, by default a pipe from this process. EOF stops
+        it.
+        """
         self.name = name
         self.client = client
         self.peer = peer
         self.exit_code: int | None = None
-        self._lifeline = lifeline
+        self._open_stdin = open_stdin
         self._file = pidfile.PidFile(directory / "node.pid")
         self._directory = directory
         self._log = directory / "node.log"
@@ -96,14 +98,14 @@ class NodeProcess:
         file = self._directory / "node.toml"
         file.write_text(self._toml(sections), "utf-8")
         self._close_pipes()
-        _reap_left()
-        held = self._file.take()
+        _reap_detached()
+        held = self._file.acquire()
         if held < 0:
             raise NodeFailed(f"{self.name} is already running", self)
         self.exit_code = None
         stdin = subprocess.PIPE
         try:
-            stdin = self._lifeline() if self._lifeline is not None else subprocess.PIPE
+            stdin = self._open_stdin() if self._open_stdin is not None else subprocess.PIPE
             with open(self._log, "ab") as log:
                 self._log_began = log.tell()
                 self._popen = subprocess.Popen(
@@ -117,16 +119,16 @@ class NodeProcess:
                     # the application decides what happens to the ring.
                     process_group=0,
                 )
-            self._file.name(held, self._popen.pid)
+            self._file.record_pid(held, self._popen.pid)
         finally:
             os.close(held)
             if stdin != subprocess.PIPE:
                 os.close(stdin)
 
     def _toml(self, sections: Mapping[str, Mapping[str, Any]]) -> str:
-        own = {"name": self.name, "data_dir": "data"}
-        own |= {"client": str(self.client), "peer": str(self.peer)}
-        lines = ["[node]", *_pairs(own), *_pairs(sections["node"])]
+        identity = {"name": self.name, "data_dir": "data"}
+        identity |= {"client": str(self.client), "peer": str(self.peer)}
+        lines = ["[node]", *_pairs(identity), *_pairs(sections["node"])]
         for section in ("cluster", "tuning"):
             lines += ["", f"[{section}]", *_pairs(sections[section])]
         for name, addresses in sections.get("members", {}).items():
@@ -168,7 +170,7 @@ class NodeProcess:
 
     @property
     def running(self) -> bool:
-        return self._own is not None or self._file.runs
+        return self._child is not None or self._file.runs
 
     @property
     def paused(self) -> bool:
@@ -177,11 +179,11 @@ class NodeProcess:
         return pid != 0 and pidfile.is_paused(pid)
 
     @property
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         return self.running and not self.paused
 
     @property
-    def _own(self) -> subprocess.Popen[bytes] | None:
+    def _child(self) -> subprocess.Popen[bytes] | None:
         """The process, if this object started it and it is still running."""
         if self._popen is None:
             return None
@@ -190,8 +192,8 @@ class NodeProcess:
 
     def leave(self) -> None:
         """Leave the node running for the ring's other users."""
-        if self._popen is not None and self._own is not None:
-            _left.append(self._popen.pid)
+        if self._popen is not None and self._child is not None:
+            _detached_pids.append(self._popen.pid)
         self.forget()
 
     def forget(self) -> None:
@@ -209,9 +211,9 @@ class NodeProcess:
         self._kill()
 
     def _kill(self) -> None:
-        if own := self._own:
-            own.kill()
-            self.exit_code = own.wait()
+        if child := self._child:
+            child.kill()
+            self.exit_code = child.wait()
         elif self._file.runs:
             self._signal_other(signal.SIGKILL)
             self._await_other()
@@ -221,28 +223,28 @@ class NodeProcess:
     def terminate(self) -> None:
         """Send SIGTERM, and SIGCONT so that a paused node can handle it."""
         self.keep_down()
-        if own := self._own:
-            own.terminate()
-            own.send_signal(signal.SIGCONT)
+        if child := self._child:
+            child.terminate()
+            child.send_signal(signal.SIGCONT)
         else:
             self._signal_other(signal.SIGTERM)
             self._signal_other(signal.SIGCONT)
 
     def stop_child(self) -> None:
         """Stop the process if this object started it, without using the node's directory."""
-        if own := self._own:
-            own.terminate()
-            own.send_signal(signal.SIGCONT)
+        if child := self._child:
+            child.terminate()
+            child.send_signal(signal.SIGCONT)
             self.await_end()
 
     def await_end(self) -> None:
         """Wait for the process to exit, and kill it after `STOP_S`."""
-        if own := self._own:
+        if child := self._child:
             try:
-                self.exit_code = own.wait(STOP_S)
+                self.exit_code = child.wait(STOP_S)
             except subprocess.TimeoutExpired:
-                own.kill()
-                self.exit_code = own.wait()
+                child.kill()
+                self.exit_code = child.wait()
         else:
             self._await_other()
         self._close_pipes()
@@ -259,24 +261,24 @@ class NodeProcess:
         """Wait for a node started by another user to exit."""
         if self._popen is None:
             # Only the parent can get the real exit code.
-            self.exit_code = 0 if self._file.end(STOP_S) else -signal.SIGKILL
+            self.exit_code = 0 if self._file.await_exit(STOP_S) else -signal.SIGKILL
             pidfile.until(lambda: are_free([self.client.port, self.peer.port]), PORTS_S)
-        _reap_left()
+        _reap_detached()
 
     def pause(self) -> None:
         if self.paused:
             return
-        if own := self._own:
-            own.send_signal(signal.SIGSTOP)
+        if child := self._child:
+            child.send_signal(signal.SIGSTOP)
             # Signals are asynchronous, so wait. WNOWAIT leaves any exit status for Popen.
-            os.waitid(os.P_PID, own.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            os.waitid(os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         else:
             self._signal_other(signal.SIGSTOP)
             pidfile.until(lambda: self.paused or not self.running, STOP_S)
 
     def resume(self) -> None:
-        if own := self._own:
-            own.send_signal(signal.SIGCONT)
+        if child := self._child:
+            child.send_signal(signal.SIGCONT)
         else:
             self._signal_other(signal.SIGCONT)
 
@@ -285,8 +287,8 @@ class NodeProcess:
     @property
     def pid(self) -> int:
         """The id of the running process, or else of the last one that this object started."""
-        if own := self._own:
-            return own.pid
+        if child := self._child:
+            return child.pid
         return self._file.pid or (self._popen.pid if self._popen is not None else 0)
 
     def tail(self, since: int = 0) -> str:
@@ -330,8 +332,8 @@ def _python() -> str:
     versioned = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for prefix in (sys.prefix, sys.base_exec_prefix):
         for name in (versioned, "python3"):
-            if os.access(found := Path(prefix, "bin", name), os.X_OK):
-                return str(found)
+            if os.access(interpreter := Path(prefix, "bin", name), os.X_OK):
+                return str(interpreter)
     raise ConfigurationError(
         f"cannot find a Python interpreter to run the nodes: sys.executable is "
         f"{sys.executable!r}, and {sys.prefix}/bin has no {versioned}",
@@ -359,16 +361,16 @@ def _environment() -> dict[str, str]:
     return environ
 
 
-def _reap_left() -> None:
+def _reap_detached() -> None:
     """Reap children that were left running for other users and have since exited."""
-    for pid in list(_left):
+    for pid in list(_detached_pids):
         try:
             ended, _ = os.waitpid(pid, os.WNOHANG)
         except ChildProcessError:  # already reaped, or this process is a fork of the parent
             ended = pid
         if ended:
             with suppress(ValueError):  # another thread removed it first
-                _left.remove(pid)
+                _detached_pids.remove(pid)
 
 
 def free_ports(count: int) -> list[int]:
@@ -382,13 +384,13 @@ def free_ports(count: int) -> list[int]:
     if len(candidates) < 2_000:
         candidates = [*range(PORT_LOW, 65_536)]
     random.SystemRandom().shuffle(candidates)
-    found: list[int] = []
+    ports: list[int] = []
     for port in candidates:
         if _is_free(port):
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise NodeFailed(f"found only {len(found)} free ports on this machine; {count} are needed")
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise NodeFailed(f"found only {len(ports)} free ports on this machine; {count} are needed")
 
 
 def are_free(ports: list[int]) -> bool:

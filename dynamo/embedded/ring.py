@@ -24,9 +24,9 @@ from dynamo.admin.progress import wait_until
 from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
-from dynamo.embedded.layout import Place
-from dynamo.embedded.lifecycle import ASK_S as ASK_S
-from dynamo.embedded.lifecycle import Life
+from dynamo.embedded.layout import NodeEntry
+from dynamo.embedded.lifecycle import REQUEST_S as REQUEST_S
+from dynamo.embedded.lifecycle import RingLifecycle
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from dynamo.client.drivers.thread_driver import BlockingDriver
 
 CHANGE_S = 120.0
-NOTICED_S = 10.0  # time allowed for the other nodes to detect that one has exited
+DETECTION_S = 10.0  # time allowed for the other nodes to detect that one has exited
 
 
 # Keeps a ring alive while its client or buckets exist, as in `dynamo.local(path="data").client()`.
@@ -67,7 +67,7 @@ def local(
     return Ring(nodes, path, durability, node_options, zones)
 
 
-class Ring(Life):
+class Ring(RingLifecycle):
     """A ring of local node processes. Every method blocks until its work is done.
 
     It is a context manager. Without a with block, the first method call opens the ring.
@@ -78,7 +78,7 @@ class Ring(Life):
     @property
     def url(self) -> str:
         """The URL of all nodes, for `dynamo.connect`."""
-        self._use()
+        self._ensure_open()
         addresses = [str(self._process(name).client) for name in self.nodes]
         return f"dynamo://{','.join(addresses)}"
 
@@ -133,14 +133,14 @@ class Ring(Life):
                 raise NodeFailed(f"{name} stopped with exit code {process.exit_code}", process)
 
     def _keep_down(self, name: str) -> NodeProcess:
-        with self._changing():  # waits for an automatic restart that is in progress
+        with self._locked():  # waits for an automatic restart that is in progress
             process = self._process(name)
             process.keep_down()
         return process
 
     def start(self, name: str) -> None:
         """Start a node that was killed or stopped; a paused one is resumed."""
-        with self._changing():
+        with self._locked():
             process = self._process(name)
             runs = process.running
             if not runs:
@@ -189,10 +189,10 @@ class Ring(Life):
         """Remove the network partition."""
         self._set_sides({}, False)
 
-    def _set_sides(self, side_of: dict[str, int], cut: bool) -> None:
-        with self._changing():
-            self._sides, self._cut = side_of, cut
-            self._remember()
+    def _set_sides(self, side_of: dict[str, int], is_partitioned: bool) -> None:
+        with self._locked():
+            self._sides, self._is_partitioned = side_of, is_partitioned
+            self._publish_layout()
         self._apply_faults(self._reachable())
 
     # --- membership changes
@@ -202,17 +202,17 @@ class Ring(Life):
 
         `change([{"verb": "join", "node": name}])` then rebalances data onto it.
         """
-        with self._changing():
+        with self._locked():
             # Never reuse the name of a former member, whose directory is still there.
             kept = [] if self._durability == "memory" else [x.name for x in self.path.iterdir()]
             taken = [*self._processes, *self.nodes, *kept]
             name = name or next(x for x in map("n{}".format, range(1, 10_000)) if x not in taken)
             if name in taken:
                 raise ValueError(f"a node named {name!r} already exists")
-            self._launch_one(Place(name, zone, False))
+            self._launch_one(NodeEntry(name, zone, False))
             self.nodes.append(name)
-            self._remember()
-        self._apply_faults(self._reachable() if self._cut else [])
+            self._publish_layout()
+        self._apply_faults(self._reachable() if self._is_partitioned else [])
         self._await_ready([name])
         return name
 
@@ -226,37 +226,39 @@ class Ring(Life):
         """
         listed = list(changes)
         removed = [change["node"] for change in listed if change["verb"] == "remove"]
-        deciding = self._deciding(removed)
+        contacts = self._contact_nodes(removed)
         dead = [change["node"] for change in listed if change["verb"] in ("remove", "replace")]
-        self._await_noticed([name for name in dead if name not in self._reachable()], deciding)
-        ring_change = RingChange(self._asking, self._addresses(deciding), as_seconds(timeout))
+        self._await_failure_detection(
+            [name for name in dead if name not in self._reachable()], contacts
+        )
+        ring_change = RingChange(self._transport, self._addresses(contacts), as_seconds(timeout))
         task, plan = ring_change.commit(listed)
         try:
             ring_change.await_done(task)
         finally:
             for name in ring_change.departed():
-                self._let_go(name)
+                self._drop_member(name)
         return plan
 
-    def _await_noticed(self, dead: list[str], deciding: list[str]) -> None:
-        """Wait until the `deciding` nodes have detected that the `dead` nodes are not up.
+    def _await_failure_detection(self, dead: list[str], contacts: list[str]) -> None:
+        """Wait until the `contacts` nodes have detected that the `dead` nodes are not up.
 
         Otherwise, `remove` directly after `kill` could be rejected because the node appears to be
         up.
         """
 
         def is_detected() -> bool:
-            statuses = self._ask_status(deciding, 1.0).values()
+            statuses = self._query_status(contacts, 1.0).values()
             return not any(x["peers"].get(name) == "up" for x in statuses for name in dead)
 
         if dead:
-            wait_until(is_detected, NOTICED_S, 0.05)
+            wait_until(is_detected, DETECTION_S, 0.05)
 
     def leave(self, *names: str, timeout: Seconds = CHANGE_S) -> None:
         """Decommission running nodes: hand off their data, then stop them."""
         self.change([{"verb": "leave", "node": name} for name in names], timeout)
         for name in names:
-            self._let_go(name)
+            self._drop_member(name)
             self.stop(name)
 
     def remove(
@@ -269,20 +271,22 @@ class Ring(Life):
         how = {"force": force, "discard": discard}
         self.change([{"verb": "remove", "node": name, **how} for name in names], timeout)
         for name in names:
-            self._let_go(name)
+            self._drop_member(name)
 
-    def _let_go(self, name: str) -> None:
-        with self._changing():
+    def _drop_member(self, name: str) -> None:
+        with self._locked():
             if name in self.nodes:
                 self.nodes.remove(name)
-                self._remember()
+                self._publish_layout()
 
-    def _deciding(self, without: Iterable[str]) -> list[str]:
+    def _contact_nodes(self, without: Iterable[str]) -> list[str]:
         """The nodes to send a change to: the largest reachable side of any network partition."""
-        found = [name for name in self._reachable() if name in self.nodes and name not in without]
-        sides = Counter(self._sides.get(name, -1) for name in found)
+        candidates = [
+            name for name in self._reachable() if name in self.nodes and name not in without
+        ]
+        sides = Counter(self._sides.get(name, -1) for name in candidates)
         largest = max(sides, key=lambda side: sides[side], default=-1)
-        return [name for name in found if self._sides.get(name, -1) == largest]
+        return [name for name in candidates if self._sides.get(name, -1) == largest]
 
     # --- status
 
@@ -300,18 +304,18 @@ class Ring(Life):
 
         A node's state is the one that most responding nodes report: up, suspect or down.
         """
-        answers = self._ask_status(self._reachable(), 1.0)
-        first = next(iter(answers.values()), None)
+        statuses = self._query_status(self._reachable(), 1.0)
+        first = next(iter(statuses.values()), None)
         return {
             "cluster": first["cluster"] if first else "local",
             "nodes": [
                 {
                     "name": name,
                     "address": str(self._process(name).client),
-                    "state": majority_state(name, answers),
+                    "state": majority_state(name, statuses),
                 }
                 for name in self.nodes
             ],
-            "hints": sum(sum(answer["hints"].values()) for answer in answers.values()),
+            "hints": sum(sum(status["hints"].values()) for status in statuses.values()),
             "ring": first["ring"] if first else {},
         }

@@ -21,48 +21,48 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.embedded import pipes
-from dynamo.embedded.layout import HOST, Place
+from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
 
 # The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S
 
-# The directories whose lock this thread holds, through any `Share`.
-_mine = threading.local()
+# The directories whose lock this thread holds, through any `RingLease`.
+_thread_state = threading.local()
 
 
-class Share:
+class RingLease:
     """One user's hold on a ring. Threads can share it, but a forked child needs its own."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._folder = path / "ring.run"
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        self._turn = threading.RLock()
-        self._turns = 0
-        self._user = -1  # the pipe's write end
-        self._seat = -1  # the locked holder list (see `pipes`)
-        self._ear = -1  # the read end, on a file system without named pipes
-        self._sole = -1  # the exclusive lock file, on such a file system
-        self._seen: tuple[int, int] | None = None
+        self._thread_lock = threading.RLock()
+        self._lock_depth = 0
+        self._write_end = -1  # the pipe's write end
+        self._holder_list = -1  # the locked holder list (see `pipes`)
+        self._read_end = -1  # the read end, on a file system without named pipes
+        self._exclusive_lock = -1  # the exclusive lock file, on such a file system
+        self._seen_version: tuple[int, int] | None = None
 
     @contextmanager
-    def alone(self, seconds: float = LOCK_S) -> Iterator[None]:
+    def locked(self, seconds: float = LOCK_S) -> Iterator[None]:
         """Hold the ring's lock, excluding other users and threads. Reentrant. Raises NodeFailed."""
-        if not self._turn.acquire(timeout=seconds):
+        if not self._thread_lock.acquire(timeout=seconds):
             raise self._busy(seconds)
         try:
-            self._turns += 1
-            with self._locked(seconds) if self._turns == 1 else nullcontext():
+            self._lock_depth += 1
+            with self._file_lock(seconds) if self._lock_depth == 1 else nullcontext():
                 yield
         finally:
-            self._turns -= 1
-            self._turn.release()
+            self._lock_depth -= 1
+            self._thread_lock.release()
 
     @contextmanager
-    def _locked(self, seconds: float) -> Iterator[None]:
-        held: set[Path] = _mine.__dict__.setdefault("held", set())
+    def _file_lock(self, seconds: float) -> Iterator[None]:
+        held: set[Path] = _thread_state.__dict__.setdefault("held", set())
         if self._folder in held:
             # The garbage collector is closing one Ring while this thread holds the lock for
             # another.
@@ -90,10 +90,10 @@ class Share:
         """Join the existing users. Return False if there are none. Raises NodeFailed."""
         try:
             nodes = [PidFile(file).pid for file in self._path.glob("*/node.pid")]
-            file, seat = pipes.find(self._folder / "users", filter(None, nodes))
+            file, holder_list = pipes.find(self._folder / "users", filter(None, nodes))
         except OSError:
             return False
-        except pipes.OutOfReach:
+        except pipes.HoldersNotVisible:
             raise NodeFailed(
                 f"the ring at {self._path} is in use by processes that cannot be seen from here, "
                 "probably in another container: use dynamo.connect with the ring's URL"
@@ -101,66 +101,66 @@ class Share:
         # Check the lock after opening the pipe. A user releases its lock before its write end, so
         # any user seen now was present at the open, and the nodes have not seen EOF.
         if lock(file, fcntl.LOCK_EX):
-            for opened in (file, seat):
+            for opened in (file, holder_list):
                 if opened >= 0:
                     os.close(opened)
             return False
         lock(file, fcntl.LOCK_SH)
-        self._user, self._seat = file, seat
+        self._write_end, self._holder_list = file, holder_list
         return True
 
-    def found(self) -> None:
+    def create(self) -> None:
         """Become the first user, stopping any nodes left from an earlier run. Raises NodeFailed."""
         sole = self._folder / "sole"
         if sole.exists():
-            self._be_sole(sole)
-        self.end()
+            self._lock_exclusively(sole)
+        self.stop_nodes()
         try:
             os.mkfifo(self._folder / "users", 0o600)
-            self._user = pipes.writing_end(self._folder / "users")
-            fcntl.flock(self._user, fcntl.LOCK_SH)
-            self._seat = pipes.hide(self._user, self._folder / "users")
+            self._write_end = pipes.writing_end(self._folder / "users")
+            fcntl.flock(self._write_end, fcntl.LOCK_SH)
+            self._holder_list = pipes.hide(self._write_end, self._folder / "users")
         except OSError:
             # On a file system without named pipes, the ring can have only one user.
-            self._be_sole(sole)
-            self._ear, self._user = os.pipe()
+            self._lock_exclusively(sole)
+            self._read_end, self._write_end = os.pipe()
 
-    def _be_sole(self, file: Path) -> None:
-        if self._sole < 0:
-            self._sole = _open(file)
-        if not lock(self._sole, fcntl.LOCK_EX):
+    def _lock_exclusively(self, file: Path) -> None:
+        if self._exclusive_lock < 0:
+            self._exclusive_lock = _open(file)
+        if not lock(self._exclusive_lock, fcntl.LOCK_EX):
             raise NodeFailed(
                 f"the ring at {self._path} is in use, and its file system has no named pipes, "
                 "which sharing requires: use dynamo.connect with the ring's URL"
             )
 
-    def lifeline(self) -> int:
+    def open_stdin(self) -> int:
         """Open a read end of the pipe, for a node's stdin."""
-        if self._ear >= 0:
-            return os.dup(self._ear)
-        if self._seat >= 0:
-            return pipes.reading_end(self._user)
+        if self._read_end >= 0:
+            return os.dup(self._read_end)
+        if self._holder_list >= 0:
+            return pipes.reading_end(self._write_end)
         return os.open(self._folder / "users", os.O_RDONLY | os.O_NONBLOCK)
 
     @property
     def is_last(self) -> bool:
         """Return whether this is the only user. Check only when leaving: it may drop the shared
         lock."""
-        return self._user >= 0 and lock(self._user, fcntl.LOCK_EX)
+        return self._write_end >= 0 and lock(self._write_end, fcntl.LOCK_EX)
 
     @property
     def is_removed(self) -> bool:
         """Whether the ring's directory has been removed. Another ring may be using its path."""
-        file = self._seat if self._seat >= 0 else self._user
+        file = self._holder_list if self._holder_list >= 0 else self._write_end
         return not self._folder.is_dir() or (file >= 0 and os.fstat(file).st_nlink == 0)
 
-    def end(self) -> None:
+    def stop_nodes(self) -> None:
         """Stop every node of the ring and delete the state of this run."""
         running = [x for x in map(PidFile, self._path.glob("*/node.pid")) if x.runs]
         for process in running:
             process.terminate()
         for process in running:
-            process.end(STOP_S)
+            process.await_exit(STOP_S)
         for name in ("users", "now"):
             (self._folder / name).unlink(missing_ok=True)
 
@@ -172,54 +172,58 @@ class Share:
 
     def forked(self) -> None:
         """Reset the thread lock in a forked child."""
-        self._turn, self._turns = threading.RLock(), 0
+        self._thread_lock, self._lock_depth = threading.RLock(), 0
 
     def abandon(self) -> None:
         """Close inherited descriptors without releasing the parent's locks."""
         for file in self._held():
             os.close(file)
-        self._user = self._seat = self._ear = self._sole = -1
-        self._seen = None
+        self._write_end = self._holder_list = self._read_end = self._exclusive_lock = -1
+        self._seen_version = None
 
     def _held(self) -> list[int]:
-        return [file for file in (self._user, self._seat, self._ear, self._sole) if file >= 0]
+        return [
+            file
+            for file in (self._write_end, self._holder_list, self._read_end, self._exclusive_lock)
+            if file >= 0
+        ]
 
     # --- the current layout
 
-    def tell(self, now: dict[str, Any]) -> None:
+    def publish(self, layout: dict[str, Any]) -> None:
         """Publish the ring's layout."""
         draft = self._folder / "now.new"
         draft.unlink(missing_ok=True)
         with open(_open(draft), "w", encoding="utf-8") as file:
-            file.write(json.dumps(now) + "\n")
+            file.write(json.dumps(layout) + "\n")
         draft.replace(self._folder / "now")
-        self._seen = self._version()
+        self._seen_version = self._version()
 
-    def news(self) -> dict[str, Any] | None:
+    def read_if_changed(self) -> dict[str, Any] | None:
         """Return the ring's layout if another user has changed it since the last call."""
         version = self._version()
-        if version == self._seen or version is None:
+        if version == self._seen_version or version is None:
             return None
-        found: dict[str, Any] = json.loads((self._folder / "now").read_text())
-        self._seen = version
-        return found
+        layout: dict[str, Any] = json.loads((self._folder / "now").read_text())
+        self._seen_version = version
+        return layout
 
     def _version(self) -> tuple[int, int] | None:
         try:
-            found = (self._folder / "now").stat()
+            status = (self._folder / "now").stat()
         except OSError:
             return None
-        return found.st_ino, found.st_mtime_ns
+        return status.st_ino, status.st_mtime_ns
 
 
 def members(path: Path) -> dict[str, str]:
     """The client address of each member of the ring at `path`; empty if it is not running."""
     try:
-        now = json.loads((path / "ring.run" / "now").read_text("utf-8"))
+        layout = json.loads((path / "ring.run" / "now").read_text("utf-8"))
     except (OSError, ValueError):
         return {}
-    places = [Place(*place) for place in now["places"]]
-    return {x.name: f"{HOST}:{x.client_port}" for x in places if x.name in now["nodes"]}
+    entries = [NodeEntry(*entry) for entry in layout["places"]]
+    return {x.name: f"{HOST}:{x.client_port}" for x in entries if x.name in layout["nodes"]}
 
 
 def _open(path: Path) -> int:

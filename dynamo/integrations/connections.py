@@ -75,10 +75,10 @@ def _client(target: str) -> Client:
 
 
 def _embedded(path: str) -> Client:
-    from dynamo.embedded.layout import whole_path
+    from dynamo.embedded.layout import resolve_path
     from dynamo.embedded.ring import local
 
-    exists = (whole_path(path) / "ring.json").exists()
+    exists = (resolve_path(path) / "ring.json").exists()
     return local(nodes=None if exists else 1, path=path).client(timeout=DIRECTORY_TIMEOUT_S)
 
 

@@ -320,10 +320,10 @@ def test_explain_shows_values_dots_and_the_cause_of_siblings(ring: Ring, capsys:
 def test_inspection_commands_do_not_modify_data(ring: Ring, capsys: Out) -> None:
     main(["put", "quiet", "x", "--w", "all"])
     ring.wait_converged()
-    before = ring._asking.status(ring._addresses(ring.nodes), "roots", 10.0)
+    before = ring._transport.status(ring._addresses(ring.nodes), "roots", 10.0)
     for argv in (["status"], ["hints"], ["ring"], ["explain", "quiet"], ["explain", "absent"]):
         main(argv)
-    after = ring._asking.status(ring._addresses(ring.nodes), "roots", 10.0)
+    after = ring._transport.status(ring._addresses(ring.nodes), "roots", 10.0)
     assert before == after
 
 

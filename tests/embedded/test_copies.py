@@ -83,7 +83,7 @@ def test_copy_opened_first_does_not_take_the_ports_of_the_original(tmp_path: Pat
     shutil.copytree(shop, play)
     before = secret(shop)
     with ring(play) as toy:
-        told = toy._asking.status(toy._addresses(["n4"]), "members", 5.0)["n4"]["members"]
+        told = toy._transport.status(toy._addresses(["n4"]), "members", 5.0)["n4"]["members"]
         assert [node["weight"] for node in told] == [2, 1, 1, 1]
         fill(toy, "trial")
         with ring(shop) as real:
@@ -111,7 +111,7 @@ def owned_anew(path: Path) -> Path:
 
 def without_a_note(path: Path) -> Path:
     """Rename the directory and remove the location record, which earlier versions did not write."""
-    (path / copies.PLACE).unlink()
+    (path / copies.LOCATION_FILE).unlink()
     return renamed(path)
 
 
@@ -182,7 +182,7 @@ def test_ring_in_use_by_invisible_processes_cannot_be_opened(
     with ring(tmp_path / "ring", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
         with monkeypatch.context() as patch:
-            patch.setattr(pipes, "_of", lambda pid, descriptor: Path("/proc/0/fd/0"))
+            patch.setattr(pipes, "_proc_path", lambda pid, descriptor: Path("/proc/0/fd/0"))
             with pytest.raises(NodeFailed, match="processes that cannot be seen from here"):
                 ring(tmp_path / "ring").open()
         assert kv["a"] == 1

@@ -209,7 +209,7 @@ def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None
         file = (tmp_path / "n3" / "node.toml").read_text()
         assert 'zone = "west"' in file
         assert "[[members]]" not in file
-        answers = ring._ask_status(ring.nodes, 10.0)
+        answers = ring._query_status(ring.nodes, 10.0)
         assert all(len(answers[name]["peers"]) == 2 for name in ring.nodes)
         with (
             ring.client(via="n3", timeout=10) as there,
@@ -373,7 +373,7 @@ def test_network_partition_applies_to_restarted_and_resumed_nodes(five: Ring) ->
         assert right.get("left", timeout=5) is None
 
     def opinions(name: str) -> set[str]:
-        seen = five._ask_status([name], 10.0)[name]["peers"]
+        seen = five._query_status([name], 10.0)[name]["peers"]
         return {seen[other] for other in ("n3", "n4", "n5")}
 
     assert soon(lambda: opinions("n1") == opinions("n2") == {"down"})

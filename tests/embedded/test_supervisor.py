@@ -49,7 +49,7 @@ def test_only_crashed_nodes_restart_even_after_the_first_user_has_left(tmp_path,
 def test_a_failed_restart_is_logged_and_retried(tmp_path, caplog):
     with dynamo.local(nodes=1, path=tmp_path) as ring, ring.client(timeout=30) as kv:
         kv["a"] = 1
-        with ring._changing():
+        with ring._locked():
             crash(ring, "n1")
             ring._process("n1").await_end()
             squatter = socket.create_server(("127.0.0.1", ring._process("n1").peer.port))

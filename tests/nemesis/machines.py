@@ -24,9 +24,9 @@ import msgspec
 from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
-from dynamo.embedded.layout import Place
+from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.processes import NodeFailed, NodeProcess
-from dynamo.embedded.ring import ASK_S, Ring
+from dynamo.embedded.ring import REQUEST_S, Ring
 
 from .links import Command, How
 
@@ -101,11 +101,11 @@ class Machines(Ring):
         super().close()
         self._proxies.close()
 
-    def _add_process(self, place: Place) -> NodeProcess:
-        made = super()._add_process(place)
-        self._proxies.tell("open", ports=[place.client_port, place.peer_port])
-        (self.path / place.name).mkdir(exist_ok=True)
-        self.shim(place.name)
+    def _add_process(self, entry: NodeEntry) -> NodeProcess:
+        made = super()._add_process(entry)
+        self._proxies.tell("open", ports=[entry.client_port, entry.peer_port])
+        (self.path / entry.name).mkdir(exist_ok=True)
+        self.shim(entry.name)
         return made
 
     def _await_ready(self, names: list[str]) -> None:
@@ -147,14 +147,14 @@ class Machines(Ring):
         """Have nodes with corrupt files scrub all rows. Return those that have not finished."""
         for name, (old, told) in list(self.unread.items()):
             process = self._process(name)
-            if not process.answers or process.pid == old:
+            if not process.is_responsive or process.pid == old:
                 continue
             if told != process.pid:
-                done = self._asking.change(process.client, "repair", {"do": "read"}, ASK_S)
+                done = self._transport.change(process.client, "repair", {"do": "read"}, REQUEST_S)
                 if done is not None and done[0]:
                     self.unread[name] = (old, process.pid)
                 continue
-            answer = self._asking.status({name: process.client}, "repair", ASK_S).get(name)
+            answer = self._transport.status({name: process.client}, "repair", REQUEST_S).get(name)
             if answer is not None and not answer["scrub"]["hurried"]:
                 del self.unread[name]
         return list(self.unread)
@@ -167,7 +167,7 @@ class Machines(Ring):
     @property
     def up(self) -> list[str]:
         """Members that are running and not paused."""
-        return [name for name in self.nodes if self._process(name).answers]
+        return [name for name in self.nodes if self._process(name).is_responsive]
 
     def shim(
         self,
@@ -228,43 +228,43 @@ class Machines(Ring):
         into = self.path / "copies"
         shutil.rmtree(into, ignore_errors=True)
         asked = {name: self._process(name).client for name in self.up}
-        made = [x for x, y in asked.items() if self._asking.backup(y, str(into), ASK_S)[0]]
+        made = [x for x, y in asked.items() if self._transport.backup(y, str(into), REQUEST_S)[0]]
         self.copies = {name: into / name / "data" for name in made}
 
     # --- the ring ---------------------------------------------------------------------------------
 
     def commit(self, change: dict[str, str], timeout: float) -> None:
         """Commit a membership change. Raises ChangeFailed on a refusal or timeout."""
-        RingChange(self._asking, self._addresses(self.up), timeout).commit([change])
+        RingChange(self._transport, self._addresses(self.up), timeout).commit([change])
 
     def standing(self, name: str) -> str:
         """Return a node's status ("out", "in", "leaving", ...) according to most running nodes."""
-        answers = self._asking.status(self._addresses(self.up), "members", 1.0)
+        answers = self._transport.status(self._addresses(self.up), "members", 1.0)
         told = [x["status"] for y in answers.values() for x in y["members"] if x["node"] == name]
         return max(told, key=told.count, default="")
 
     def forget(self, name: str) -> None:
         """Stop a node that has left the ring permanently."""
-        self._let_go(name)
+        self._drop_member(name)
         if self.may_fail(name):
             self.kill(name)
         self.stop(name)
 
     def unfinished(self) -> list[str]:
         """Return the membership changes that any node reports as still running."""
-        answers = self._asking.status(self._addresses(self.nodes), "tasks", 5.0)
+        answers = self._transport.status(self._addresses(self.nodes), "tasks", 5.0)
         tasks = [task for answer in answers.values() for task in answer["tasks"]]
         found = [f"{x['task']}: {x['state']} {x['waiting'][:1]}" for x in tasks]
         return [text for text in dict.fromkeys(found) if ": running" in text]
 
     def catching_up(self) -> list[str]:
         """Return the nodes that are not ready, or do not respond."""
-        answers = self._asking.status(self._addresses(self.nodes), "status", 5.0)
+        answers = self._transport.status(self._addresses(self.nodes), "status", 5.0)
         return [name for name in self.nodes if not answers.get(name, {}).get("ready")]
 
     def owners(self) -> list[tuple[str, ...]]:
         """Return the replicas of each partition, according to the most up-to-date node."""
-        answers = self._asking.ask(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
+        answers = self._transport.ask(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
         return latest_owners(list(answers.values()))
 
     @staticmethod

@@ -180,7 +180,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
         with ring.client(timeout=10) as kv:
             kv["greeting"] = "hello"
         for name in ring.nodes:
-            note, why = ring._asking.backup(ring._process(name).client, str(folder), 30)
+            note, why = ring._transport.backup(ring._process(name).client, str(folder), 30)
             assert note["node"] == name, why
     return folder
 

@@ -135,7 +135,7 @@ def older_copy(ring: Ring, name: str, folder: Path) -> Path:
 
 
 def status(ring: Ring, name: str) -> dict[str, Any]:
-    return ring._ask_status([name], REST_S)[name]
+    return ring._query_status([name], REST_S)[name]
 
 
 def await_heartbeats(ring: Ring, name: str) -> None:

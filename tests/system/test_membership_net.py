@@ -52,14 +52,14 @@ def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict
     answers: dict[str, dict[str, Any]] = {}
     until = time.monotonic() + REST_S
     while left and time.monotonic() < until:
-        answers |= ring._asking.status(ring._addresses(list(left)), what, 5.0)
+        answers |= ring._transport.status(ring._addresses(list(left)), what, 5.0)
         left = dict.fromkeys(name for name in left if name not in answers)
     return {name: answers[name] for name in names or ring.nodes if name in answers}
 
 
 def owners(ring: Ring) -> list[tuple[str, ...]]:
     """Return the replicas of each partition, according to the most up-to-date node."""
-    answers = ring._asking.ask(ring._addresses(ring.nodes), m.Ring(REQ, 10_000, 0), 10.0)
+    answers = ring._transport.ask(ring._addresses(ring.nodes), m.Ring(REQ, 10_000, 0), 10.0)
     return latest_owners(list(answers.values()))
 
 
@@ -84,7 +84,7 @@ def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
 def check_whole(ring: Ring, names: list[str] | None = None) -> None:
     """Check that all nodes agree on a stable ring, replicas are equal, and no rows are orphaned."""
     assert soon(
-        lambda: len(set(state_hashes(ring._asking, ring._addresses(ring.nodes)).values())) == 1
+        lambda: len(set(state_hashes(ring._transport, ring._addresses(ring.nodes)).values())) == 1
     )
     tables = [(x["registers"], x["goals"]) for x in ask(ring, "table").values()]
     assert len(tables) == len(ring.nodes)

@@ -144,7 +144,7 @@ def test_killing_all_nodes_under_load_loses_no_acknowledged_write():
 def test_put_with_w_all_is_acknowledged_by_the_replicas_of_its_key():
     with dynamo.local(nodes=4, partitions=16) as ring, ring.client(timeout=30) as kv:
         written = kv.put("k", 1, w="all", sloppy=False)
-        table = ring._asking.status(ring._addresses(["n1"]), "table", 30)["n1"]
+        table = ring._transport.status(ring._addresses(["n1"]), "table", 30)["n1"]
         _, _, replicas, _ = table["registers"][partition_of(full_key(b"default", b"k"), 16)]
         assert len(written.acked_by) == 3
         assert sorted(written.acked_by) == sorted(replicas)

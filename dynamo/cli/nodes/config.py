@@ -58,7 +58,7 @@ def show_(shell: Shell, config: Path) -> None:
     from dynamo.server.config import load
 
     settings = load(config, os.environ, make=False, insecure=True)
-    found = list(_settings(config, settings))
+    effective = list(_settings(config, settings))
     members = [
         {"name": member.name, "client": f"{member.host}:{member.client_port}"}
         | {"peer": f"{member.host}:{member.peer_port}", "zone": member.zone}
@@ -66,12 +66,12 @@ def show_(shell: Shell, config: Path) -> None:
         for member in settings.members
     ]
     if shell.json:
-        values = {item.name: {"value": item.value, "source": item.source} for item in found}
+        values = {item.name: {"value": item.value, "source": item.source} for item in effective}
         shell.emit({"file": str(config), "settings": values, "members": members})
         return
     rows = [
         (item.name, _shown(item), show.text((item.source, _SOURCE_STYLES[item.source.split()[0]])))
-        for item in found
+        for item in effective
     ]
     shell.print(show.table(("SETTING", "VALUE", "FROM"), rows))
     shell.print()
