@@ -55,7 +55,7 @@ def types(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(text))
 
 
-def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
+def command_text(capsys: Out, *argv: str, code: int = exits.OK) -> str:
     """Run a command and return its stdout and stderr together."""
     capsys.readouterr()
     assert main(list(argv)) == code
@@ -63,14 +63,14 @@ def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
     return out + err
 
 
-def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+def command_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
     """Run a command with --json and return its object, from stdout or, on failure, stderr."""
     capsys.readouterr()
     assert main([*argv, "--json"]) == code
     out, err = capsys.readouterr()
     assert bool(out) != bool(err)
-    found: dict[str, Any] = json.loads(out or err)
-    return found
+    result: dict[str, Any] = json.loads(out or err)
+    return result
 
 
 # --- stage --------------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 def test_change_is_only_staged_on_the_first_node_by_name(
     argv: list[str], body: dict[str, Any], ring: FakeRing, capsys: Out
 ) -> None:
-    text = said(capsys, "cluster", *argv)
+    text = command_text(capsys, "cluster", *argv)
     assert ring.done == [("n1", "stage", body)]
     assert text.startswith(f"Staged  {argv[0]} ")
     assert text.endswith("Nothing has changed yet. Next: dynamo cluster plan\n")
@@ -107,21 +107,21 @@ def test_staging_waits_for_a_newly_started_node(
         ring.nodes["n6"] = FakeNode(7006, "", 1, "out")
 
     monkeypatch.setattr(time, "sleep", time_passes)
-    text = said(capsys, "cluster", *argv)
+    text = command_text(capsys, "cluster", *argv)
     assert "Waiting for the ring to discover n6.\n" in text
     assert [(verb, body["verb"]) for _, verb, body in ring.done] == [("stage", argv[0])]
 
 
 def test_staging_an_unknown_node_is_refused_after_the_timeout(ring: FakeRing, capsys: Out) -> None:
     ring.refusal = {"error": "nothing was ever heard of 'n6'", "try": "dynamo node start"}
-    text = said(capsys, "cluster", "join", "n6", "--timeout", "50ms", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "join", "n6", "--timeout", "50ms", code=exits.REFUSED)
     assert "dynamo: nothing was ever heard of 'n6'\n" in text
 
 
 def test_all_staged_changes_are_shown_as_text_and_json(ring: FakeRing, capsys: Out) -> None:
-    said(capsys, "cluster", "leave", "n2")
-    assert "Staged  leave n2\n        join n5\n" in said(capsys, "cluster", "join", "n5")
-    assert told(capsys, "cluster", "join", "n5")["staged"] == [
+    command_text(capsys, "cluster", "leave", "n2")
+    assert "Staged  leave n2\n        join n5\n" in command_text(capsys, "cluster", "join", "n5")
+    assert command_json(capsys, "cluster", "join", "n5")["staged"] == [
         {"verb": "leave", "node": "n2"},
         JOIN,
     ]
@@ -129,11 +129,11 @@ def test_all_staged_changes_are_shown_as_text_and_json(ring: FakeRing, capsys: O
 
 def test_changes_skip_a_node_that_refuses_requests(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n1"].closed = "n1 is being drained: ask another node"
-    said(capsys, "cluster", "join", "n5")
+    command_text(capsys, "cluster", "join", "n5")
     assert ring.done[0][0] == "n2"
     for node in ring.nodes.values():
         node.closed = "no"
-    assert "dynamo: no" in said(capsys, "cluster", "join", "n5", code=exits.REFUSED)
+    assert "dynamo: no" in command_text(capsys, "cluster", "join", "n5", code=exits.REFUSED)
 
 
 def test_changes_prefer_a_node_that_reaches_a_majority(
@@ -143,28 +143,28 @@ def test_changes_prefer_a_node_that_reaches_a_majority(
     members = ring._members
 
     def as_seen(name: str) -> dict[str, Any]:
-        found = members(name)
-        for member in found["members"]:
+        reply = members(name)
+        for member in reply["members"]:
             if name in alone and member["node"] != name:
                 member["state"] = "down"
-        return found
+        return reply
 
     status, rounds = ring.status, []
 
     def slow(nodes: dict[str, Any], what: str, timeout: float) -> dict[str, Any]:
         rounds.append(timeout)
-        found = status(nodes, what, timeout)
-        return found if len(rounds) > 1 else {"n1": found["n1"]}
+        reply = status(nodes, what, timeout)
+        return reply if len(rounds) > 1 else {"n1": reply["n1"]}
 
     monkeypatch.setattr(ring, "_members", as_seen)
     alone = {"n1", "n2"}
-    said(capsys, "cluster", "leave", "n4")
+    command_text(capsys, "cluster", "leave", "n4")
     alone = set(ZONES)
-    said(capsys, "cluster", "leave", "n4")
+    command_text(capsys, "cluster", "leave", "n4")
     assert [name for name, _, _ in ring.done] == ["n3", "n1"], "and any, where none reaches most"
     alone = {"n1"}
     monkeypatch.setattr(ring, "status", slow)
-    said(capsys, "cluster", "leave", "n4")
+    command_text(capsys, "cluster", "leave", "n4")
     assert ring.done[-1][0] == "n2", "the others have time to answer"
     assert rounds[0] < rounds[1]
 
@@ -173,18 +173,18 @@ def test_refused_change_prints_reason_and_next_command_and_exits_8(
     ring: FakeRing, capsys: Out
 ) -> None:
     ring.refusal = {"error": "n4 does not answer", "try": "dynamo cluster remove n4"}
-    text = said(capsys, "cluster", "leave", "n4", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "leave", "n4", code=exits.REFUSED)
     assert text == "dynamo: n4 does not answer\nNext: dynamo cluster remove n4\n"
-    found = told(capsys, "cluster", "leave", "n4", code=exits.REFUSED)
-    assert found["message"] == "n4 does not answer"
-    assert found["try"] == "dynamo cluster remove n4"
+    result = command_json(capsys, "cluster", "leave", "n4", code=exits.REFUSED)
+    assert result["message"] == "n4 does not answer"
+    assert result["try"] == "dynamo cluster remove n4"
 
 
 def test_timed_out_change_is_reported_as_maybe_applied(ring: FakeRing, capsys: Out) -> None:
     ring.silent = True
-    found = told(capsys, "cluster", "join", "n5", "--timeout", "50ms", code=exits.UNKNOWN)
-    assert found["maybe_applied"] is True
-    assert "dynamo cluster plan" in found["message"]
+    result = command_json(capsys, "cluster", "join", "n5", "--timeout", "50ms", code=exits.UNKNOWN)
+    assert result["maybe_applied"] is True
+    assert "dynamo cluster plan" in result["message"]
 
 
 @pytest.mark.parametrize(
@@ -201,14 +201,14 @@ def test_timed_out_change_is_reported_as_maybe_applied(ring: FakeRing, capsys: O
 )
 def test_a_dry_run_changes_nothing(argv: list[str], ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
-    text = said(capsys, *argv, "--dry-run")
+    text = command_text(capsys, *argv, "--dry-run")
     assert re.search(r"[Ww]ould ", text)
-    assert told(capsys, *argv, "--dry-run")
+    assert command_json(capsys, *argv, "--dry-run")
     assert ring.done == []
 
 
 def test_unknown_node_name_gets_a_suggestion(ring: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "cluster", "join", "n55", "--dry-run", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "join", "n55", "--dry-run", code=exits.REFUSED)
     assert "did you mean n5?" in text
 
 
@@ -216,7 +216,7 @@ def test_unknown_node_name_gets_a_suggestion(ring: FakeRing, capsys: Out) -> Non
 def test_replace_requires_exactly_one_new_node(
     more: list[str], ring: FakeRing, capsys: Out
 ) -> None:
-    text = said(capsys, "cluster", "replace", "n2", *more, code=exits.USAGE)
+    text = command_text(capsys, "cluster", "replace", "n2", *more, code=exits.USAGE)
     assert "dynamo cluster replace n2 NEWCOMER" in text
 
 
@@ -234,7 +234,7 @@ def test_remove_shows_its_impact_and_asks_for_the_node_name(
     down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
-    text = said(capsys, "cluster", "remove", "n4", "--force")
+    text = command_text(capsys, "cluster", "remove", "n4", "--force")
     assert "DOWN 3m 20s" in text
     assert "at least 2 other live replicas" in text
     assert "1,204 hints pending for it" in text
@@ -249,14 +249,16 @@ def test_wrong_confirmation_changes_nothing(
     typed: str, down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, typed)
-    assert "nothing was changed" in said(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
+    assert "nothing was changed" in command_text(
+        capsys, "cluster", "remove", "n4", code=exits.REFUSED
+    )
     assert down.done == []
 
 
 def test_confirmation_without_a_terminal_requires_yes(down: FakeRing, capsys: Out) -> None:
-    assert "Add --yes" in said(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
+    assert "Add --yes" in command_text(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
     assert down.done == []
-    said(capsys, "cluster", "remove", "n4", "--yes")
+    command_text(capsys, "cluster", "remove", "n4", "--yes")
     assert [verb for _, verb, _ in down.done] == ["stage"]
 
 
@@ -264,14 +266,14 @@ def test_json_mode_never_prompts(
     down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
-    found = told(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
-    assert "--yes" in found["message"]
-    assert told(capsys, "cluster", "remove", "n4", "--yes")["staged"]
+    result = command_json(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
+    assert "--yes" in result["message"]
+    assert command_json(capsys, "cluster", "remove", "n4", "--yes")["staged"]
 
 
 def test_removing_a_live_node_shows_the_refusal_from_the_ring(ring: FakeRing, capsys: Out) -> None:
     ring.refusal = {"error": "n2 answers: let it leave", "try": "dynamo cluster leave n2"}
-    text = said(capsys, "cluster", "remove", "n2", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "remove", "n2", code=exits.REFUSED)
     assert "Next: dynamo cluster leave n2" in text
 
 
@@ -280,7 +282,7 @@ def test_removing_a_live_node_shows_the_refusal_from_the_ring(ring: FakeRing, ca
 
 def test_plan_shows_ownership_transfers_and_next_commands(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN | {"weight": 2}]
-    text = said(capsys, "cluster", "plan")
+    text = command_text(capsys, "cluster", "plan")
     assert "Staged  join n5 with weight 2" in text
     [row] = [line for line in text.splitlines() if line.startswith("n5")]
     assert re.fullmatch(r"n5 +2  up, joins +0\.0 % → +\d+\.\d % +0\.0 % → +\d+\.\d %", row)
@@ -289,26 +291,26 @@ def test_plan_shows_ownership_transfers_and_next_commands(ring: FakeRing, capsys
     assert "No single node failure" in text
     assert f"Apply: dynamo cluster commit {ring.plan_id}\n" in text
     assert text.endswith("Clear: dynamo cluster clear\n")
-    found = told(capsys, "cluster", "plan")
-    assert {"plan", "staged", "moves", "bytes", "seconds", "nodes", "risks"} <= set(found)
+    result = command_json(capsys, "cluster", "plan")
+    assert {"plan", "staged", "moves", "bytes", "seconds", "nodes", "risks"} <= set(result)
 
 
 def test_plan_shows_risks_violations_and_data_loss(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     ring.extra = {"risks": ["if n1 fails"], "warnings": ["late"], "violations": ["two in z1"]}
-    text = said(capsys, "cluster", "plan")
+    text = command_text(capsys, "cluster", "plan")
     assert "risk    if n1 fails" in text
     assert "warn    late" in text
     assert "broken  two in z1" in text
     assert "No single node failure" not in text
     ring.extra = {"loss": "all of 3 arcs"}
-    assert "LOSS  all of 3 arcs" in said(capsys, "cluster", "plan")
+    assert "LOSS  all of 3 arcs" in command_text(capsys, "cluster", "plan")
 
 
 def test_plan_and_commit_with_nothing_staged(ring: FakeRing, capsys: Out) -> None:
-    assert "nothing to plan: nothing is staged" in said(capsys, "cluster", "plan")
-    assert told(capsys, "cluster", "plan") == {"plan": "", "staged": []}
-    text = said(capsys, "cluster", "commit", "--yes", code=exits.REFUSED)
+    assert "nothing to plan: nothing is staged" in command_text(capsys, "cluster", "plan")
+    assert command_json(capsys, "cluster", "plan") == {"plan": "", "staged": []}
+    text = command_text(capsys, "cluster", "commit", "--yes", code=exits.REFUSED)
     assert "nothing is staged" in text
 
 
@@ -317,7 +319,7 @@ def test_plan_and_commit_with_nothing_staged(ring: FakeRing, capsys: Out) -> Non
 
 def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
-    text = said(capsys, "cluster", "commit", ring.plan_id[:6])
+    text = command_text(capsys, "cluster", "commit", ring.plan_id[:6])
     assert ring.done[-1] == ("n1", "commit", {"plan": ring.plan_id})
     assert "Committed as task c3-9f21" in text
     assert "Next: dynamo tasks c3-9f21 --wait" in text
@@ -325,10 +327,10 @@ def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> N
 
 def test_commit_with_a_stale_plan_id_is_refused(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
-    text = said(capsys, "cluster", "commit", "0000", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "commit", "0000", code=exits.REFUSED)
     assert "changed since plan 0000" in text
     assert "Next: dynamo cluster plan" in text
-    assert "too short" in said(capsys, "cluster", "commit", "3f", code=exits.USAGE)
+    assert "too short" in command_text(capsys, "cluster", "commit", "3f", code=exits.USAGE)
     assert [verb for _, verb, _ in ring.done] == ["plan"]
 
 
@@ -336,10 +338,10 @@ def test_commit_without_a_plan_id_shows_the_plan_and_prompts(
     ring: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.staged = [JOIN]
-    text = said(capsys, "cluster", "commit", code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "commit", code=exits.REFUSED)
     assert "PRIMARY now → after" in text
     types(monkeypatch, "yes\n")
-    assert "Committed as task" in said(capsys, "cluster", "commit")
+    assert "Committed as task" in command_text(capsys, "cluster", "commit")
 
 
 def test_commit_that_may_lose_data_prompts_even_with_a_plan_id(
@@ -347,34 +349,36 @@ def test_commit_that_may_lose_data_prompts_even_with_a_plan_id(
 ) -> None:
     down.staged = [{"verb": "remove", "node": "n4", "force": True}]
     down.extra = {"loss": "all keys of 3 arcs"}
-    text = said(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
+    text = command_text(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
     assert "LOSS  all keys of 3 arcs" in text
     types(monkeypatch, "yes\n")
-    assert "did not match" in said(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
+    assert "did not match" in command_text(
+        capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED
+    )
     types(monkeypatch, "n4\n")
-    assert "Committed" in said(capsys, "cluster", "commit", down.plan_id)
+    assert "Committed" in command_text(capsys, "cluster", "commit", down.plan_id)
 
 
 def test_a_dry_run_of_a_commit_shows_the_plan(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
-    assert "PRIMARY now → after" in said(capsys, "cluster", "commit", "--dry-run")
-    found = told(capsys, "cluster", "commit", "--dry-run")
-    assert found["would_commit"] == ring.plan_id
+    assert "PRIMARY now → after" in command_text(capsys, "cluster", "commit", "--dry-run")
+    result = command_json(capsys, "cluster", "commit", "--dry-run")
+    assert result["would_commit"] == ring.plan_id
     assert {verb for _, verb, _ in ring.done} == {"plan"}
 
 
 def test_clear_unstages_all_changes_or_those_of_one_node(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN, {"verb": "leave", "node": "n2"}]
-    assert "Cleared: leave n2." in said(capsys, "cluster", "clear", "n2")
+    assert "Cleared: leave n2." in command_text(capsys, "cluster", "clear", "n2")
     assert ring.staged == [JOIN]
-    assert told(capsys, "cluster", "clear") == {"forgotten": [JOIN], "staged": []}
-    assert "Nothing is staged." in said(capsys, "cluster", "clear")
+    assert command_json(capsys, "cluster", "clear") == {"forgotten": [JOIN], "staged": []}
+    assert "Nothing is staged." in command_text(capsys, "cluster", "clear")
 
 
 def test_cluster_init_is_an_alias_of_config_init(tmp_path: Path, capsys: Out) -> None:
-    found = told(capsys, "cluster", "init", str(tmp_path / "ring"), "--nodes", "2")
-    assert [Path(file).name for file in found["files"]] == ["n1.toml", "n2.toml"]
-    assert any("node start" in line for line in found["next"])
+    result = command_json(capsys, "cluster", "init", str(tmp_path / "ring"), "--nodes", "2")
+    assert [Path(file).name for file in result["files"]] == ["n1.toml", "n2.toml"]
+    assert any("node start" in line for line in result["next"])
 
 
 # --- tasks --------------------------------------------------------------------------------------
@@ -392,33 +396,33 @@ def moving(ring: FakeRing) -> FakeRing:
 
 
 def test_tasks_lists_all_tasks_or_shows_one(moving: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "tasks")
+    text = command_text(capsys, "tasks")
     assert re.search(r"c3-9f21 +running .* 10 of \d+ \(\d+ %\) +n5 joins", text)
     assert "Next: dynamo tasks c3-9f21 --wait" in text
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
     moving.tasks[0]["waiting_here"] = ["n2 has to compare"]
-    text = said(capsys, "tasks", "c3")
+    text = command_text(capsys, "tasks", "c3")
     assert "waiting  n5 is down: 12 arcs wait for it" in text
     assert text.count("waiting  n2 has to compare") == 1, "what only another node knows"
-    assert told(capsys, "tasks", "c3")["task"] == "c3-9f21"
-    assert "there is no task 'c9'" in said(capsys, "tasks", "c9", code=exits.USAGE)
+    assert command_json(capsys, "tasks", "c3")["task"] == "c3-9f21"
+    assert "there is no task 'c9'" in command_text(capsys, "tasks", "c9", code=exits.USAGE)
 
 
 def test_tasks_wait_returns_when_the_task_is_done(moving: FakeRing, capsys: Out) -> None:
     moving.step = 7
-    assert "DONE: n5 joins. " in said(capsys, "tasks", "--wait")
-    assert "No task is running" in said(capsys, "tasks", "--wait")
-    assert told(capsys, "tasks", "c3", "--wait")["state"] == "done"
+    assert "DONE: n5 joins. " in command_text(capsys, "tasks", "--wait")
+    assert "No task is running" in command_text(capsys, "tasks", "--wait")
+    assert command_json(capsys, "tasks", "c3", "--wait")["state"] == "done"
 
 
 def test_commit_can_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [JOIN], 50
-    assert told(capsys, "cluster", "commit", "--yes", "--wait")["state"] == "done"
+    assert command_json(capsys, "cluster", "commit", "--yes", "--wait")["state"] == "done"
 
 
 def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [{"verb": "leave", "node": "n2"}], 50
-    text = said(capsys, "cluster", "commit", "--yes", "--wait")
+    text = command_text(capsys, "cluster", "commit", "--yes", "--wait")
     assert "Next: dynamo node stop -c FILE for n2: it holds no data" in text
     both = ["n5 takes the places of n3, which leaves", "n2 leaves"]
     assert "for n3 and n2: they hold no data" in _next_command({"changes": both})
@@ -426,7 +430,7 @@ def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) 
 
 def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: Out) -> None:
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
-    text = said(capsys, "tasks", "--wait", "--timeout", "30ms", code=exits.UNKNOWN)
+    text = command_text(capsys, "tasks", "--wait", "--timeout", "30ms", code=exits.UNKNOWN)
     assert text.count("c3-9f21 is waiting: n5 is down") == 1
     assert "still running" in text
 
@@ -438,7 +442,7 @@ def test_ctrl_c_leaves_the_task_running_and_suggests_next_commands(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(time, "sleep", interrupted)
-    text = said(capsys, "tasks", "--wait", code=exits.INTERRUPTED)
+    text = command_text(capsys, "tasks", "--wait", code=exits.INTERRUPTED)
     assert "dynamo tasks c3-9f21 --wait" in text
     assert "dynamo tasks c3-9f21 --abort" in text
     assert moving.tasks[0]["state"] == "running"
@@ -459,32 +463,34 @@ def test_tasks_wait_survives_a_temporarily_unreachable_ring(
 
     monkeypatch.setattr(tasks, "choose_contact", now_and_then)
     moving.step = 20
-    assert "DONE" in said(capsys, "tasks", "c3", "--wait")
+    assert "DONE" in command_text(capsys, "tasks", "c3", "--wait")
     assert calls >= 5
 
 
 def test_abort_and_resume_create_new_tasks(moving: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "tasks", "c3", "--abort")
+    text = command_text(capsys, "tasks", "c3", "--abort")
     assert moving.done[-1][1:] == ("abort", {"task": "c3-9f21"})
     assert "10 will move back" in text
     assert "Next: dynamo tasks c4-9f21 --wait" in text
-    failed = said(capsys, "tasks", "c3", "--wait", code=exits.TASK_FAILED)
+    failed = command_text(capsys, "tasks", "c3", "--wait", code=exits.TASK_FAILED)
     assert "c3-9f21 was aborted" in failed
-    assert told(capsys, "tasks", "--resume")["resumes"] == "c3-9f21"
+    assert command_json(capsys, "tasks", "--resume")["resumes"] == "c3-9f21"
     moving.step = 64
-    assert "DONE: n5 joins. " in said(capsys, "tasks", "c5", "--wait")
+    assert "DONE: n5 joins. " in command_text(capsys, "tasks", "c5", "--wait")
 
 
 def test_abort_dry_run_and_abort_with_resume_change_nothing(moving: FakeRing, capsys: Out) -> None:
-    assert "Would abort c3-9f21" in said(capsys, "tasks", "--abort", "--dry-run")
-    assert told(capsys, "tasks", "--abort", "--dry-run")["would"] == "abort"
-    assert "cannot be used" in said(capsys, "tasks", "--abort", "--resume", code=exits.USAGE)
+    assert "Would abort c3-9f21" in command_text(capsys, "tasks", "--abort", "--dry-run")
+    assert command_json(capsys, "tasks", "--abort", "--dry-run")["would"] == "abort"
+    assert "cannot be used" in command_text(
+        capsys, "tasks", "--abort", "--resume", code=exits.USAGE
+    )
     assert moving.done == []
 
 
 def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
-    assert "No ring changes" in said(capsys, "tasks")
-    assert told(capsys, "tasks") == {"tasks": []}
+    assert "No ring changes" in command_text(capsys, "tasks")
+    assert command_json(capsys, "tasks") == {"tasks": []}
 
 
 # --- status and health --------------------------------------------------------------------------
@@ -493,22 +499,22 @@ def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
 def test_status_shows_joining_node_remaining_partitions_and_next_command(
     moving: FakeRing, capsys: Out
 ) -> None:
-    text = said(capsys, "status")
+    text = command_text(capsys, "status")
     assert "ring v37 (all agree)" in text
     assert re.search(r"n5 .* up, joining \+\d+ ", text)
     assert re.search(r"n1 .* up, −\d+ ", text)
     assert "CHANGING: all keys are readable and writable" in text
     assert re.search(r"\d+ partitions of 64 have yet to move \(n5 joins, c3-9f21\)", text)
     assert "Next: dynamo tasks c3-9f21 --wait" in text
-    found = told(capsys, "status")
-    assert found["verdict"] == "changing"
-    assert found["changes"]["tasks"] == ["c3-9f21"]
-    assert {node["name"]: node["wish"] for node in found["nodes"]}["n5"] == "joining"
+    result = command_json(capsys, "status")
+    assert result["verdict"] == "changing"
+    assert result["changes"]["tasks"] == ["c3-9f21"]
+    assert {node["name"]: node["wish"] for node in result["nodes"]}["n5"] == "joining"
 
 
 def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n5"].state = "down"
-    text = said(capsys, "status")
+    text = command_text(capsys, "status")
     assert "DOWN" in text
     assert "cluster join" not in text
 
@@ -516,23 +522,23 @@ def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, cap
 def test_status_shows_leaving_nodes_non_members_and_staged_changes(
     ring: FakeRing, capsys: Out
 ) -> None:
-    text = said(capsys, "status")
+    text = command_text(capsys, "status")
     assert "up, not joined" in text
     assert "Next: dynamo cluster join n5" in text
     ring.staged = [{"verb": "leave", "node": "n2"}]
-    text = said(capsys, "status")
+    text = command_text(capsys, "status")
     assert "Staged, not committed: leave n2." in text
     assert "HEALTHY" in text
     assert "Next: dynamo cluster plan" in text
     ring._do_commit({"plan": ring.plan_id})
-    assert re.search(r"n2 .* up, leaving −\d+ ", said(capsys, "status"))
+    assert re.search(r"n2 .* up, leaving −\d+ ", command_text(capsys, "status"))
 
 
 def test_health_waits_for_rebalancing_to_finish(moving: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "health", code=exits.UNHEALTHY)
+    text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "CHANGING" in text
     moving.step = 9
-    text = said(capsys, "health", "--wait", "20s")
+    text = command_text(capsys, "health", "--wait", "20s")
     assert "waiting: " in text
     assert "HEALTHY" in text
 
@@ -541,28 +547,28 @@ def test_health_stops_waiting_for_a_removed_node(ring: FakeRing, capsys: Out) ->
     ring.nodes["n4"].state = "down"
     ring.staged = [{"verb": "remove", "node": "n4"}]
     ring._do_commit({"plan": ring.plan_id})
-    assert "n4 is down" in said(capsys, "health", code=exits.UNHEALTHY)
+    assert "n4 is down" in command_text(capsys, "health", code=exits.UNHEALTHY)
     ring.step = 40
-    assert "HEALTHY: all 3 nodes are up" in said(capsys, "health", "--wait", "5s")
+    assert "HEALTHY: all 3 nodes are up" in command_text(capsys, "health", "--wait", "5s")
 
 
 def test_ring_state_disagreement_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n3"].hash = "44aa" * 4
-    text = said(capsys, "health", code=exits.UNHEALTHY)
+    text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "nodes disagree on the ring state: n1 n2 n4 | n3" in text
-    assert told(capsys, "status")["changes"]["views"] == [["n1", "n2", "n4"], ["n3"]]
-    assert "NOT CONVERGED" in said(capsys, "gossip")
+    assert command_json(capsys, "status")["changes"]["views"] == [["n1", "n2", "n4"], ["n3"]]
+    assert "NOT CONVERGED" in command_text(capsys, "gossip")
 
 
 def test_routine_gossip_does_not_affect_health(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n3"].stable_hash, ring.nodes["n3"].hash = ring.nodes["n3"].hash, "44aa" * 4
-    assert "HEALTHY" in said(capsys, "health")
-    assert "NOT CONVERGED" in said(capsys, "gossip")
+    assert "HEALTHY" in command_text(capsys, "health")
+    assert "NOT CONVERGED" in command_text(capsys, "gossip")
 
 
 def test_member_that_refuses_requests_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n2"].closed = "n2 is being drained"
-    text = said(capsys, "health", code=exits.UNHEALTHY)
+    text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "n2 refuses requests: n2 is being drained" in text
     assert "RECOVERING" in text
 
@@ -578,48 +584,48 @@ def test_transfers_lists_active_copies_first_and_explains_waits(
     copy |= {"rows": 1204, "bytes": 96_000, "since_ms": 4200, "why": "", "retry_ms": 0}
     wait |= {"since_ms": 31_000, "why": "n4 is down", "retry_ms": 2500}
     moving.transfers = {"n5": [wait, copy]}
-    text = said(capsys, "transfers")
+    text = command_text(capsys, "transfers")
     assert re.search(r"copy +3  n1, n3 → n5  copying  1,204  94 KiB", text)
     assert text.index("copy ") < text.index("propose")
     assert re.search(r"propose +1  n1, n3 → n5  – ", text)
     assert "waiting  n5, partition 1: n4 is down; retrying in 2.5 s" in text
     assert "n5 is receiving 4.7 MiB/s of at most 5.0 MiB/s." in text
-    found = told(capsys, "transfers")
-    assert found["arcs_left"] > 0
-    assert len([item for node in found["nodes"] for item in node["transfers"]]) == 2
+    result = command_json(capsys, "transfers")
+    assert result["arcs_left"] > 0
+    assert len([item for node in result["nodes"] for item in node["transfers"]]) == 2
 
 
 def test_transfers_and_gossip_on_an_idle_ring(ring: FakeRing, capsys: Out) -> None:
-    assert "No transfers" in said(capsys, "transfers")
-    text = said(capsys, "gossip")
+    assert "No transfers" in command_text(capsys, "transfers")
+    text = command_text(capsys, "gossip")
     assert "CONVERGED: all 4 responding nodes agree on the ring." in text
     assert re.search(r"n1 +up +9f3a21c4 +1,204 ", text)
-    assert set(told(capsys, "gossip")) == {"views", "nodes", "silent"}
+    assert set(command_json(capsys, "gossip")) == {"views", "nodes", "silent"}
 
 
 def test_drain_waits_for_hinted_handoff_to_live_nodes(ring: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "node", "drain", "n2")
+    text = command_text(capsys, "node", "drain", "n2")
     assert ring.done == [("n2", "drain", {"node": "n2"})]
     assert "it accepts no requests and has no pending hints" in text
     ring.nodes["n4"].state = "down"
     ring.nodes["n2"].hints = {"n4": 3}
-    assert "3 hints for n4 will stay on its disk" in said(capsys, "node", "drain", "n2")
+    assert "3 hints for n4 will stay on its disk" in command_text(capsys, "node", "drain", "n2")
     ring.nodes["n2"].hints = {"n3": 3}
-    text = said(capsys, "node", "drain", "n2", "--timeout", "30ms", code=exits.UNKNOWN)
+    text = command_text(capsys, "node", "drain", "n2", "--timeout", "30ms", code=exits.UNKNOWN)
     assert "still has pending hints" in text
-    assert told(capsys, "node", "drain", "n2", "--off") == {"node": "n2", "draining": False}
+    assert command_json(capsys, "node", "drain", "n2", "--off") == {"node": "n2", "draining": False}
 
 
 def test_down_or_unknown_node_cannot_be_drained(down: FakeRing, capsys: Out) -> None:
-    assert "cannot be drained" in said(capsys, "node", "drain", "n4", code=exits.REFUSED)
-    assert "no member 'n9'" in said(capsys, "node", "drain", "n9", code=exits.REFUSED)
+    assert "cannot be drained" in command_text(capsys, "node", "drain", "n4", code=exits.REFUSED)
+    assert "no member 'n9'" in command_text(capsys, "node", "drain", "n9", code=exits.REFUSED)
 
 
 # --- the ring map and SVG -----------------------------------------------------------------------
 
 
 def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, capsys: Out) -> None:
-    text = said(capsys, "ring")
+    text = command_text(capsys, "ring")
     assert "OF TARGET" in text
     lines = text.splitlines()
     [at] = [i for i, line in enumerate(lines) if line.startswith("     0  ")]
@@ -634,7 +640,7 @@ def test_idle_ring_with_zones_is_shown_as_balanced(
 ) -> None:
     zones = {"n1": "a", "n2": "a", "n3": "b", "n4": "b", "n5": "c"}
     use(FakeRing(zones), monkeypatch)
-    assert said(capsys, "ring").count("100 %") >= len(zones)
+    assert command_text(capsys, "ring").count("100 %") >= len(zones)
 
 
 @pytest.mark.parametrize(("nodes", "partitions"), [(1, 1), (4, 64), (30, 1024), (3, 4096)])
@@ -646,7 +652,7 @@ def test_svg_is_well_formed_and_shows_every_node(
     )
     ring.nodes[f"n{nodes - 1:02}"].state = "down" if nodes > 1 else "up"
     file = tmp_path / "ring.svg"
-    assert str(file) in said(capsys, "ring", "--svg", str(file))
+    assert str(file) in command_text(capsys, "ring", "--svg", str(file))
     text = file.read_text("utf-8")
     root = ET.fromstring(text)
     texts = {element.text for element in root.iter() if element.tag.endswith("text")}
@@ -660,8 +666,8 @@ def test_svg_option_works_with_json_but_not_with_key(
     ring: FakeRing, tmp_path: Path, capsys: Out
 ) -> None:
     file = str(tmp_path / "ring.svg")
-    assert told(capsys, "ring", "--svg", file)["svg"] == file
-    assert "--key" in said(capsys, "ring", "--svg", file, "--key", "a", code=exits.USAGE)
+    assert command_json(capsys, "ring", "--svg", file)["svg"] == file
+    assert "--key" in command_text(capsys, "ring", "--svg", file, "--key", "a", code=exits.USAGE)
 
 
 # --- on real nodes ------------------------------------------------------------------------------
@@ -677,29 +683,31 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "64")
     monkeypatch.setenv("DYNAMO_TUNING_GOSSIP_MS", "100")
     monkeypatch.delenv("DYNAMO_URL", raising=False)
-    made = told(capsys, "cluster", "init", str(tmp_path), "--nodes", "3", *options)
-    monkeypatch.setenv("DYNAMO_URL", f"{made['url']}?timeout=10s")
+    created = command_json(capsys, "cluster", "init", str(tmp_path), "--nodes", "3", *options)
+    monkeypatch.setenv("DYNAMO_URL", f"{created['url']}?timeout=10s")
     with ExitStack() as running:
-        for file in made["files"]:
+        for file in created["files"]:
             running.enter_context(_started(file))
         assert main(["health", "--wait", "30s"]) == exits.OK
         for number in range(30):
             assert main(["put", f"key:{number}", "tea"]) == exits.OK
-        joined = told(capsys, "config", "init", "--join", made["files"][0])
+        joined = command_json(capsys, "config", "init", "--join", created["files"][0])
         running.enter_context(_started(joined["files"][0]))
-        assert until(lambda: "n4" in told(capsys, "status")["changes"]["outside"], 30)
-        assert told(capsys, "cluster", "join", "n4")["staged"][0]["node"] == "n4"
-        plan = told(capsys, "cluster", "plan")
+        assert until(lambda: "n4" in command_json(capsys, "status")["changes"]["outside"], 30)
+        assert command_json(capsys, "cluster", "join", "n4")["staged"][0]["node"] == "n4"
+        plan = command_json(capsys, "cluster", "plan")
         assert sum(node["replicas_after"] for node in plan["nodes"]) == 192
-        done = told(capsys, "cluster", "commit", plan["plan"], "--wait", "--timeout", "60s")
+        done = command_json(capsys, "cluster", "commit", plan["plan"], "--wait", "--timeout", "60s")
         assert done["state"] == "done"
         assert main(["cluster", "leave", "n1"]) == exits.OK
         assert main(["cluster", "commit", "--yes", "--wait", "--timeout", "60s"]) == exits.OK
         assert main(["health", "--wait", "30s"]) == exits.OK
-        found = told(capsys, "status")
-        assert [node["name"] for node in found["nodes"]] == ["n2", "n3", "n4"]
-        assert until(lambda: {x["keys"] for x in told(capsys, "status")["nodes"]} == {30}, 30)
-        text = said(capsys, "cluster", "join", "n1", code=exits.REFUSED)
+        result = command_json(capsys, "status")
+        assert [node["name"] for node in result["nodes"]] == ["n2", "n3", "n4"]
+        assert until(
+            lambda: {x["keys"] for x in command_json(capsys, "status")["nodes"]} == {30}, 30
+        )
+        text = command_text(capsys, "cluster", "join", "n1", code=exits.REFUSED)
         assert "its data directory cannot rejoin" in text
 
 

@@ -45,9 +45,9 @@ def failure(capsys: Out, *argv: str, code: int) -> dict[str, Any]:
     assert main([*argv, "--json"]) == code
     out, err = capsys.readouterr()
     assert out == ""
-    told: dict[str, Any] = json.loads(err)
-    assert {"error", "message", "maybe_applied"} <= set(told)
-    return told
+    result: dict[str, Any] = json.loads(err)
+    assert {"error", "message", "maybe_applied"} <= set(result)
+    return result
 
 
 def conflict(key: str) -> None:
@@ -106,23 +106,23 @@ def test_explain_flag_prints_a_trace_along_with_the_result(ring: Ring, capsys: O
 
 
 def test_put_get_and_delete_json_output(capsys: Out) -> None:
-    told = run_json(capsys, "put", "a", '{"x": [1, null]}', "--as", "json")
-    assert {"key", "context", "acked_by", "stand_ins"} <= set(told)
-    assert told["key"] == "a"
-    assert len(told["acked_by"]) >= 2
-    assert told["stand_ins"] == {}
-    Context.from_token(told["context"])
+    result = run_json(capsys, "put", "a", '{"x": [1, null]}', "--as", "json")
+    assert {"key", "context", "acked_by", "stand_ins"} <= set(result)
+    assert result["key"] == "a"
+    assert len(result["acked_by"]) >= 2
+    assert result["stand_ins"] == {}
+    Context.from_token(result["context"])
     for command in ("get", "siblings"):
-        told = run_json(capsys, command, "a")
-        assert {"key", "exists", "siblings", "context"} <= set(told)
-        assert told["exists"] is True
-        assert told["siblings"] == [{"x": [1, None]}]
-    told = run_json(capsys, "delete", "a", "--context", told["context"])
-    assert {"key", "context", "acked_by", "stand_ins"} <= set(told)
+        result = run_json(capsys, command, "a")
+        assert {"key", "exists", "siblings", "context"} <= set(result)
+        assert result["exists"] is True
+        assert result["siblings"] == [{"x": [1, None]}]
+    result = run_json(capsys, "delete", "a", "--context", result["context"])
+    assert {"key", "context", "acked_by", "stand_ins"} <= set(result)
     for command in ("get", "siblings"):
-        told = run_json(capsys, command, "a", code=exits.ABSENT)
-        assert told["exists"] is False
-        assert told["siblings"] == []
+        result = run_json(capsys, command, "a", code=exits.ABSENT)
+        assert result["exists"] is False
+        assert result["siblings"] == []
 
 
 def test_text_bytes_and_control_characters(capsysbinary: pytest.CaptureFixture[bytes]) -> None:
@@ -137,9 +137,9 @@ def test_text_bytes_and_control_characters(capsysbinary: pytest.CaptureFixture[b
     assert main(["get", "b64:/wA=", "--raw"]) == exits.OK
     assert capsysbinary.readouterr().out == b"\xff\x00"
     assert main(["get", "b64:/wA=", "--json"]) == exits.OK
-    told = json.loads(capsysbinary.readouterr().out)
-    assert told["key"] == {"b64": "/wA="}
-    assert told["siblings"] == [{"b64": "/wA="}]
+    result = json.loads(capsysbinary.readouterr().out)
+    assert result["key"] == {"b64": "/wA="}
+    assert result["siblings"] == [{"b64": "/wA="}]
 
 
 def test_buckets_are_separate_namespaces(capsys: Out) -> None:
@@ -151,12 +151,12 @@ def test_buckets_are_separate_namespaces(capsys: Out) -> None:
 def test_bucket_properties_can_be_set_and_reset(capsys: Out) -> None:
     given = ["--conflicts", "newest", "--ttl", "30d"]
     run_json(capsys, "bucket", "set", "sessions", *given)
-    told = run_json(capsys, "bucket", "set", "sessions", "--r", "all")
-    assert told == {
+    result = run_json(capsys, "bucket", "set", "sessions", "--r", "all")
+    assert result == {
         "bucket": "sessions", "conflicts": "newest", "type": None, "r": "all", "w": None,
         "ttl_ms": 30 * 86_400_000,
     }  # fmt: skip
-    assert run_json(capsys, "bucket", "show", "sessions") == told
+    assert run_json(capsys, "bucket", "show", "sessions") == result
     out, _ = run_text(capsys, "bucket", "show", "sessions")
     assert re.search(r"^ttl +30d +values expire this long after a write$", out, re.M)
     run_text(capsys, "bucket", "set", "b64:/wAb", "--type", "set")
@@ -190,25 +190,25 @@ def test_write_over_siblings_exits_6_and_suggests_resolve(capsys: Out) -> None:
     assert out == ""
     assert "Nothing was written" in err
     assert "dynamo resolve cart:6 --pick 1" in err
-    told = failure(capsys, "put", "cart:6", "x", code=exits.CONFLICT)
-    assert told["error"] == "ConflictError"
-    assert told["maybe_applied"] is False
-    assert sorted(told["siblings"]) == [["jam"], ["tea"]]
+    result = failure(capsys, "put", "cart:6", "x", code=exits.CONFLICT)
+    assert result["error"] == "ConflictError"
+    assert result["maybe_applied"] is False
+    assert sorted(result["siblings"]) == [["jam"], ["tea"]]
     assert failure(capsys, "delete", "cart:6", code=exits.CONFLICT)["error"] == "ConflictError"
-    told = run_json(capsys, "get", "cart:6", code=exits.CONFLICT)
-    assert sorted(told["siblings"]) == [["jam"], ["tea"]]
+    result = run_json(capsys, "get", "cart:6", code=exits.CONFLICT)
+    assert sorted(result["siblings"]) == [["jam"], ["tea"]]
     out, _ = run_text(capsys, "get", "cart:6", code=exits.CONFLICT)
     assert "2 concurrent values" in out
     assert len(run_json(capsys, "siblings", "cart:6")["siblings"]) == 2
-    assert main(["put", "cart:6", "x", "--context", told["context"]]) == exits.OK
+    assert main(["put", "cart:6", "x", "--context", result["context"]]) == exits.OK
     assert run_json(capsys, "get", "cart:6")["siblings"] == ["x"]
 
 
 def test_resolve_by_number_and_by_value(capsys: Out) -> None:
     conflict("cart:8")
     listed = run_json(capsys, "siblings", "cart:8")
-    told = run_json(capsys, "resolve", "cart:8", "--pick", "2", "--context", listed["context"])
-    assert {"key", "context", "acked_by", "stand_ins"} <= set(told)
+    result = run_json(capsys, "resolve", "cart:8", "--pick", "2", "--context", listed["context"])
+    assert {"key", "context", "acked_by", "stand_ins"} <= set(result)
     assert run_json(capsys, "get", "cart:8")["siblings"] == [listed["siblings"][1]]
     assert run_json(capsys, "resolve", "cart:8", "--pick", "1")["acked_by"] == []
     conflict("cart:8")
@@ -223,7 +223,7 @@ def test_a_pick_refuses_when_the_siblings_have_changed(capsys: Out) -> None:
     conflict("cart:9")
     listed = run_json(capsys, "siblings", "cart:9")
     assert main(["put", "cart:9", "third", "--blind"]) == exits.OK
-    told = failure(
+    result = failure(
         capsys,
         "resolve",
         "cart:9",
@@ -233,18 +233,18 @@ def test_a_pick_refuses_when_the_siblings_have_changed(capsys: Out) -> None:
         listed["context"],
         code=exits.REFUSED,
     )
-    assert "has changed" in told["message"]
+    assert "has changed" in result["message"]
     # --value replaces only the siblings in the context. The later write remains as a sibling.
     argv = ["resolve", "cart:9", "--value", "x", "--context", listed["context"]]
-    told = run_json(capsys, *argv, code=exits.CONFLICT)
-    assert told["context"] is None
-    assert sorted(told["siblings"]) == ["third", "x"]
+    result = run_json(capsys, *argv, code=exits.CONFLICT)
+    assert result["context"] is None
+    assert sorted(result["siblings"]) == ["third", "x"]
 
 
 def test_a_context_of_another_key_is_refused(capsys: Out) -> None:
     token = run_json(capsys, "put", "one", "1")["context"]
-    told = failure(capsys, "put", "two", "2", "--context", token, code=exits.USAGE)
-    assert told["error"] == "BadContext"
+    result = failure(capsys, "put", "two", "2", "--context", token, code=exits.USAGE)
+    assert result["error"] == "BadContext"
 
 
 # --- the ring -----------------------------------------------------------------------------------
@@ -252,37 +252,37 @@ def test_a_context_of_another_key_is_refused(capsys: Out) -> None:
 
 def test_status_json_and_text_output(ring: Ring, capsys: Out) -> None:
     run_json(capsys, "health", "--wait", "30s")
-    told = run_json(capsys, "status")
-    assert {"cluster", "nodes", "hints", "ring"} <= set(told)
-    assert told["cluster"] == "local"
-    assert [node["name"] for node in told["nodes"]] == ["n1", "n2", "n3"]
-    for node in told["nodes"]:
+    result = run_json(capsys, "status")
+    assert {"cluster", "nodes", "hints", "ring"} <= set(result)
+    assert result["cluster"] == "local"
+    assert [node["name"] for node in result["nodes"]] == ["n1", "n2", "n3"]
+    for node in result["nodes"]:
         assert {"name", "address", "state", "up_ms", "keys", "primary", "replica"} <= set(node)
         assert node["state"] == "up"
         assert node["replica"] == 1.0
-    assert {"version", "partitions", "n"} <= set(told["ring"])
-    assert type(told["hints"]) is int
+    assert {"version", "partitions", "n"} <= set(result["ring"])
+    assert type(result["hints"]) is int
     out, _ = run_text(capsys, "status")
     assert "HEALTHY" in out
     assert max(map(len, out.splitlines())) <= 80
 
 
 def test_health_exits_0_on_a_healthy_ring(ring: Ring, capsys: Out) -> None:
-    told = run_json(capsys, "health", "--wait", "30s")
-    assert told["healthy"] is True
-    assert told["problems"] == []
+    result = run_json(capsys, "health", "--wait", "30s")
+    assert result["healthy"] is True
+    assert result["problems"] == []
 
 
 def test_ring_layout_and_key_placement(capsys: Out) -> None:
-    told = run_json(capsys, "ring")
-    assert {"cluster", "version", "partitions", "n", "nodes", "owners"} <= set(told)
-    assert sum(node["primary"] for node in told["nodes"]) == pytest.approx(1)
-    told = run_json(capsys, "ring", "--key", "cart:7")
-    assert {"hash", "partition", "owners", "fallbacks"} <= set(told)
-    assert sorted(told["owners"]) == ["n1", "n2", "n3"]
+    result = run_json(capsys, "ring")
+    assert {"cluster", "version", "partitions", "n", "nodes", "owners"} <= set(result)
+    assert sum(node["primary"] for node in result["nodes"]) == pytest.approx(1)
+    result = run_json(capsys, "ring", "--key", "cart:7")
+    assert {"hash", "partition", "owners", "fallbacks"} <= set(result)
+    assert sorted(result["owners"]) == ["n1", "n2", "n3"]
     seen = run_json(capsys, "explain", "cart:7", code=exits.ABSENT)
-    assert seen["owners"] == told["owners"]
-    assert seen["partition"] == told["partition"]
+    assert seen["owners"] == result["owners"]
+    assert seen["partition"] == result["partition"]
     out, _ = run_text(capsys, "ring")
     assert "PRIMARY" in out
     assert max(map(len, out.splitlines())) <= 80
@@ -291,9 +291,9 @@ def test_ring_layout_and_key_placement(capsys: Out) -> None:
 
 def test_hints_with_all_nodes_up(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     run_json(capsys, "health", "--wait", "30s")
-    told = run_json(capsys, "hints")
-    assert {"hints", "nodes", "silent"} <= set(told)
-    assert told["hints"] == 0
+    result = run_json(capsys, "hints")
+    assert {"hints", "nodes", "silent"} <= set(result)
+    assert result["hints"] == 0
     monkeypatch.setenv("COLUMNS", "50")
     lines = run_text(capsys, "hints")[0].splitlines()
     assert lines[0] == "No pending hints: every write has reached all its", "broken between words"
@@ -303,10 +303,10 @@ def test_hints_with_all_nodes_up(capsys: Out, monkeypatch: pytest.MonkeyPatch) -
 def test_explain_shows_values_dots_and_the_cause_of_siblings(ring: Ring, capsys: Out) -> None:
     conflict("cart:10")
     ring.wait_converged()
-    told = run_json(capsys, "explain", "cart:10")
-    assert {"headline", "hash", "owners", "values", "nodes", "hints", "reason"} <= set(told)
-    assert told["headline"] == "2 concurrent values; all 3 replicas agree"
-    assert all(dot["node"] for value in told["values"] for dot in value["dots"])
+    result = run_json(capsys, "explain", "cart:10")
+    assert {"headline", "hash", "owners", "values", "nodes", "hints", "reason"} <= set(result)
+    assert result["headline"] == "2 concurrent values; all 3 replicas agree"
+    assert all(dot["node"] for value in result["values"] for dot in value["dots"])
     out, err = run_text(capsys, "explain", "cart:10")
     assert "Why 2 values?" in out
     assert "Next: dynamo resolve cart:10" in err
@@ -337,15 +337,17 @@ def test_quorum_timeout_exits_7_and_quorum_unavailable_exits_1(ring: Ring, capsy
     slow = {"probe_timeout_ms": 60_000, "suspicion_ms": 120_000}
     with local(nodes=3, durability="memory", **slow) as unaware:
         unaware.pause("n3")
-        told = failure(capsys, *strict, "--url", unaware.url, "--timeout", "2s", code=exits.UNKNOWN)
-    assert told["error"] == "QuorumTimeout"
-    assert told["maybe_applied"] is True
+        result = failure(
+            capsys, *strict, "--url", unaware.url, "--timeout", "2s", code=exits.UNKNOWN
+        )
+    assert result["error"] == "QuorumTimeout"
+    assert result["maybe_applied"] is True
     ring.pause("n3")
     try:
         await_state(ring, "n3", "down")
-        told = failure(capsys, *strict, code=exits.FAILED)
-        assert told["error"] == "QuorumUnavailable"
-        assert told["maybe_applied"] is False
+        result = failure(capsys, *strict, code=exits.FAILED)
+        assert result["error"] == "QuorumUnavailable"
+        assert result["maybe_applied"] is False
     finally:
         ring.resume("n3")
 
@@ -358,27 +360,27 @@ def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
         await_state(ring, "n3", "down")
         assert main(["put", "half", "new"]) == exits.OK
         started = time.monotonic()
-        told = run_json(capsys, "status", "--timeout", "60")
+        result = run_json(capsys, "status", "--timeout", "60")
         assert time.monotonic() - started < 30, "a node known as down is not waited for"
-        assert told["nodes"][2]["state"] == "down"
-        assert told["verdict"] == "degraded"
-        assert told["hints"] >= 1
-        told = run_json(capsys, "health", code=exits.UNHEALTHY)
-        assert told["healthy"] is False
+        assert result["nodes"][2]["state"] == "down"
+        assert result["verdict"] == "degraded"
+        assert result["hints"] >= 1
+        result = run_json(capsys, "health", code=exits.UNHEALTHY)
+        assert result["healthy"] is False
         assert main(["health", "--wait", "300ms"]) == exits.UNHEALTHY
         hints = run_json(capsys, "hints")
         assert hints["silent"] == ["n3"]
         assert any(hint["home"] == "n3" for node in hints["nodes"] for hint in node["hints"])
-        told = run_json(capsys, "explain", "half")
-        assert told["headline"].startswith("1 value; n3 did not respond; ")
-        assert told["headline"].endswith("a hint for it")
+        result = run_json(capsys, "explain", "half")
+        assert result["headline"].startswith("1 value; n3 did not respond; ")
+        assert result["headline"].endswith("a hint for it")
         out, _ = run_text(capsys, "explain", "half")
         assert "no response" in out
         assert run_json(capsys, "ring", "--key", "half")["states"]["n3"] == "down"
         # Stopping a second node of three would leave one replica, and a write needs two.
         config = str(ring.path / "n2" / "node.toml")
-        told = failure(capsys, "node", "stop", "-c", config, code=exits.REFUSED)
-        assert "W=2" in told["message"]
+        result = failure(capsys, "node", "stop", "-c", config, code=exits.REFUSED)
+        assert "W=2" in result["message"]
         assert ring._process("n2").running
     finally:
         ring.start("n3")
@@ -389,8 +391,8 @@ def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
 def test_stop_waits_for_the_process_to_exit(ring: Ring, capsys: Out) -> None:
     assert main(["health", "--wait", "30s"]) == exits.OK
     process = ring._process("n1")
-    told = run_json(capsys, "node", "stop", "-c", str(ring.path / "n1" / "node.toml"))
-    assert told == {"node": "n1", "pid": process.pid, "was_running": True}
+    result = run_json(capsys, "node", "stop", "-c", str(ring.path / "n1" / "node.toml"))
+    assert result == {"node": "n1", "pid": process.pid, "was_running": True}
     assert not process.running
     assert process.exit_code == 0
     ring.start("n1")
@@ -437,15 +439,15 @@ def test_broken_pipe_is_not_an_error(ring: Ring) -> None:
 def test_init_start_write_and_stop_a_node(tmp_path: Path, capsys: Out) -> None:
     client, peer = free_ports(2)
     ports = ["--client-port", str(client), "--peer-port", str(peer)]
-    told = run_json(capsys, "config", "init", str(tmp_path), *ports)
-    [file] = told["files"]
-    at = ["--url", told["url"]]
+    result = run_json(capsys, "config", "init", str(tmp_path), *ports)
+    [file] = result["files"]
+    at = ["--url", result["url"]]
     with start("node", "start", "--exit-with-stdin", "-c", file, stdin=subprocess.PIPE) as node:
         assert main(["health", "--wait", "20s", *at]) == exits.OK
         assert main(["put", "greeting", "hello", *at]) == exits.OK
         assert run_text(capsys, "get", "greeting", *at)[0] == "hello\n"
-        told = run_json(capsys, "explain", "greeting", *at)
-        assert told["headline"] == "1 value; its only replica has it"
+        result = run_json(capsys, "explain", "greeting", *at)
+        assert result["headline"] == "1 value; its only replica has it"
         assert main(["config", "check", file]) == exits.OK
         assert main(["node", "stop", "-c", file]) == exits.OK
         node.communicate(timeout=30)

@@ -23,8 +23,8 @@ PARTITIONS = 16
 
 def damage(ring: Ring, name: str, key: str) -> bool:
     """Flip a bit in a stopped node's record of `key`. Return False if it has no such record."""
-    made = load(ring.path / name / "node.toml", {})
-    store = open_store(made.data_dir, made.durability, made.label, made.name)
+    settings = load(ring.path / name / "node.toml", {})
+    store = open_store(settings.data_dir, settings.durability, settings.label, settings.name)
     skey = rings.storage_key(rings.full_key(b"default", key.encode()), PARTITIONS)
     record = store.get(OBJECTS, skey)
     if record is not None:
@@ -35,26 +35,26 @@ def damage(ring: Ring, name: str, key: str) -> bool:
 
 @pytest.fixture
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
-    with local(nodes=4, path=tmp_path / "ring", partitions=PARTITIONS) as made:
-        monkeypatch.setenv("DYNAMO_URL", made.url)
-        with made.client(timeout=10) as kv:
+    with local(nodes=4, path=tmp_path / "ring", partitions=PARTITIONS) as local_ring:
+        monkeypatch.setenv("DYNAMO_URL", local_ring.url)
+        with local_ring.client(timeout=10) as kv:
             for i in range(30):
                 kv.put(f"k{i}", i)
-        made.wait_converged()  # the tests count the replicas that they corrupt
-        yield made
+        local_ring.wait_converged()  # the tests count the replicas that they corrupt
+        yield local_ring
 
 
 @pytest.mark.thorough
 def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> None:
-    told = run_json(capsys, "repair")
-    assert (told["arcs"], told["differing"], told["lost"]) == (PARTITIONS, [], [])
+    result = run_json(capsys, "repair")
+    assert (result["arcs"], result["differing"], result["lost"]) == (PARTITIONS, [], [])
     ring.stop("n2")
     rotten = sum(damage(ring, "n2", f"k{i}") for i in range(5))
     ring.start("n2")
     assert run_json(capsys, "repair", "--read")["rows_brought"] >= rotten > 0
-    told = run_json(capsys, "repair", "status")
-    assert told["lost"] == []
-    assert {node["node"]: node["scrub"]["found"] for node in told["nodes"]} == {
+    result = run_json(capsys, "repair", "status")
+    assert result["lost"] == []
+    assert {node["node"]: node["scrub"]["found"] for node in result["nodes"]} == {
         name: rotten if name == "n2" else 0 for name in ring.nodes
     }
     rows = [line.split() for line in run_text(capsys, "repair", "status")[0].splitlines()]
@@ -65,8 +65,8 @@ def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> No
     assert run_json(capsys, "repair", "resume")["missing"] == []
     for change in (["--rate", "2"], ["resume", "--rate", "3"]):
         run_json(capsys, "repair", *change)
-        told = run_json(capsys, "repair", "status")
-        assert [x["rate_bytes_per_s"] for x in told["nodes"]] == [int(change[-1]) << 20] * 4
+        result = run_json(capsys, "repair", "status")
+        assert [x["rate_bytes_per_s"] for x in result["nodes"]] == [int(change[-1]) << 20] * 4
 
 
 @pytest.mark.thorough

@@ -35,9 +35,9 @@ def secret(path: Path) -> RingSecret | None:
 
 def values(opened: Ring) -> list[Any]:
     with opened.client(r="all", timeout=10) as kv:
-        found = kv.get_many(KEYS)
-        assert found.failed == {}
-        return sorted(set(found.found.values()))
+        batch = kv.get_many(KEYS)
+        assert batch.failed == {}
+        return sorted(set(batch.found.values()))
 
 
 def fill(opened: Ring, value: str) -> None:
@@ -83,8 +83,8 @@ def test_copy_opened_first_does_not_take_the_ports_of_the_original(tmp_path: Pat
     shutil.copytree(shop, play)
     before = secret(shop)
     with ring(play) as toy:
-        told = toy._transport.status(toy._addresses(["n4"]), "members", 5.0)["n4"]["members"]
-        assert [node["weight"] for node in told] == [2, 1, 1, 1]
+        members = toy._transport.status(toy._addresses(["n4"]), "members", 5.0)["n4"]["members"]
+        assert [node["weight"] for node in members] == [2, 1, 1, 1]
         fill(toy, "trial")
         with ring(shop) as real:
             assert real.url == url
@@ -109,13 +109,13 @@ def owned_anew(path: Path) -> Path:
     return path
 
 
-def without_a_note(path: Path) -> Path:
+def without_a_location_record(path: Path) -> Path:
     """Rename the directory and remove the location record, which earlier versions did not write."""
     (path / copies.LOCATION_FILE).unlink()
     return renamed(path)
 
 
-@pytest.mark.parametrize("change", [renamed, put_back, owned_anew, without_a_note])
+@pytest.mark.parametrize("change", [renamed, put_back, owned_anew, without_a_location_record])
 def test_renamed_restored_or_chowned_directory_is_not_treated_as_a_copy(
     tmp_path: Path, change: Callable[[Path], Path]
 ) -> None:

@@ -209,8 +209,8 @@ def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None
         file = (tmp_path / "n3" / "node.toml").read_text()
         assert 'zone = "west"' in file
         assert "[[members]]" not in file
-        answers = ring._query_status(ring.nodes, 10.0)
-        assert all(len(answers[name]["peers"]) == 2 for name in ring.nodes)
+        responses = ring._query_status(ring.nodes, 10.0)
+        assert all(len(responses[name]["peers"]) == 2 for name in ring.nodes)
         with (
             ring.client(via="n3", timeout=10) as there,
             pytest.raises(dynamo.QuorumUnavailable, match="n3 does not belong to the ring yet"),
@@ -297,8 +297,8 @@ def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
         three.wait_converged(20)
         assert three.status()["hints"] == 0
         with three.client(via="n2", timeout=10) as there:
-            found = there.get_many([f"key-{number}" for number in range(50)], r="all").found
-        assert found == {f"key-{number}": -number for number in range(50)}
+            values = there.get_many([f"key-{number}" for number in range(50)], r="all").found
+        assert values == {f"key-{number}": -number for number in range(50)}
 
 
 def test_a_stopped_node_ends_cleanly_and_starts_again(three: Ring) -> None:
@@ -384,15 +384,15 @@ def test_network_partition_applies_to_restarted_and_resumed_nodes(five: Ring) ->
 
 
 def test_status_has_the_same_fields_as_the_cli(five: Ring) -> None:
-    found = five.status()
-    assert found["cluster"] == "local"
-    assert found["nodes"][0] == {
+    status = five.status()
+    assert status["cluster"] == "local"
+    assert status["nodes"][0] == {
         "name": "n1",
         "address": five.url_of("n1").removeprefix("dynamo://"),
         "state": "up",
     }
-    assert found["hints"] == 0
-    assert found["ring"] == {"version": 1, "partitions": 64, "n": 3, "copies": 3}
+    assert status["hints"] == 0
+    assert status["ring"] == {"version": 1, "partitions": 64, "n": 3, "copies": 3}
 
 
 # --- The verdict of wait_converged ------------------------------------------------------------
@@ -455,14 +455,14 @@ def test_packed_owners_are_read_back() -> None:
 
 
 def test_free_ports_are_distinct_and_above_common_service_ports() -> None:
-    found = free_ports(20)
-    assert len(set(found)) == 20
-    assert all(10_000 <= port < 65_536 for port in found)
+    ports = free_ports(20)
+    assert len(set(ports)) == 20
+    assert all(10_000 <= port < 65_536 for port in ports)
 
 
 def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
-    answers = [None, failed(1, m.OVERLOADED), m.StatusIs(1, b"{}")]
-    with FakeRing(1, answer=lambda name, message: answers.pop(0)) as fake:
+    responses = [None, failed(1, m.OVERLOADED), m.StatusIs(1, b"{}")]
+    with FakeRing(1, answer=lambda name, message: responses.pop(0)) as fake:
         node = fake.members[0]
         assert AdminTransport().faults({}, {"n1": Address(*node[1:])}, 10.0) == ["n1"]
-    assert not answers
+    assert not responses

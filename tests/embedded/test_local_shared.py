@@ -88,12 +88,12 @@ def soon(condition, seconds: float = 30.0) -> bool:
 @pytest.fixture
 def path(tmp_path: Path) -> Iterator[Path]:
     """The path of a ring, which must have no users left after the test."""
-    made = tmp_path / "data"
-    yield made
+    directory = tmp_path / "data"
+    yield directory
     while User.started:
         User.started.pop().kill()
     gc.collect()
-    assert soon(lambda: not any(x.runs for x in map(PidFile, made.glob("*/node.pid"))))
+    assert soon(lambda: not any(x.runs for x in map(PidFile, directory.glob("*/node.pid"))))
 
 
 def one(path: Path | str) -> Ring:
@@ -140,18 +140,18 @@ def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: P
     del kv
     gc.collect()
     assert not node(path).runs
-    ring, found = one(path), []
+    ring, results = one(path), []
 
     def read() -> None:
         with ring.client(timeout=10) as mine:
-            found.append(mine["a"])
+            results.append(mine["a"])
 
     threads = [threading.Thread(target=read) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert found == [1, 1, 1, 1]
+    assert results == [1, 1, 1, 1]
     ring.close()
 
 
@@ -169,8 +169,8 @@ def test_ring_without_a_path_is_private_and_cleaned_up_silently_at_exit(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60,
         env=os.environ | {"TMPDIR": str(tmp_path)},
     )  # fmt: skip
-    found, *pids = done.stdout.split()
-    assert (found, done.stderr, list(tmp_path.iterdir())) == ("None", "", [])
+    directory, *pids = done.stdout.split()
+    assert (directory, done.stderr, list(tmp_path.iterdir())) == ("None", "", [])
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
 
 

@@ -71,8 +71,8 @@ class FakeRing:
         registers = [Ownership(1, 0, 0, owners, ()) for owners in self.cur]
         names, packed = Table(members, 3, self.partitions, registers).packed_owners()
         listed = [[n, "127.0.0.1", self.nodes[n].port] for n in names]
-        told = m.RingIs(1, "shop", 37, 3, self.partitions, 0, 0, listed, packed, [])
-        return {next(iter(nodes)): told}
+        reply = m.RingIs(1, "shop", 37, 3, self.partitions, 0, 0, listed, packed, [])
+        return {next(iter(nodes)): reply}
 
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float
@@ -99,8 +99,8 @@ class FakeRing:
             return False, self.refusal
         if verb in ("plan", "commit") and not self.staged:
             return False, {"error": "nothing is staged", "try": "dynamo cluster join NODE"}
-        told: dict[str, Any] = getattr(self, f"_do_{verb}")(dict(body))
-        return True, told
+        reply: dict[str, Any] = getattr(self, f"_do_{verb}")(dict(body))
+        return True, reply
 
     # --- status responses -------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ class FakeRing:
         }
 
     def _members(self, name: str) -> dict[str, Any]:
-        told = [
+        members = [
             {
                 "node": n,
                 "address": f"127.0.0.1:{x.port}",
@@ -133,7 +133,7 @@ class FakeRing:
         mine = self.nodes[name]
         head = {"node": name, "ring": 37, "hash": mine.hash, "closed": mine.closed}
         head["stable_hash"] = mine.stable_hash or mine.hash
-        return head | {"members": told, "staged": self.staged}
+        return head | {"members": members, "staged": self.staged}
 
     def _table(self, name: str) -> dict[str, Any]:
         registers = []
@@ -154,8 +154,8 @@ class FakeRing:
     def _gossip(self, name: str) -> dict[str, Any]:
         peers = [n for n in self.nodes if n != name]
         talks = {n: {"ago_ms": 380 + 1200 * at, "same": True} for at, n in enumerate(peers)}
-        told = {"node": name, "hash": self.nodes[name].hash, "rounds": 1204, "bytes_per_s": 96}
-        return told | {"messages": 4816, "items_taken": 212, "items_refused": 0, "peers": talks}
+        reply = {"node": name, "hash": self.nodes[name].hash, "rounds": 1204, "bytes_per_s": 96}
+        return reply | {"messages": 4816, "items_taken": 212, "items_refused": 0, "peers": talks}
 
     # --- changes ------------------------------------------------------------------------------
 
@@ -223,7 +223,7 @@ class FakeRing:
 
     def _do_commit(self, body: dict[str, Any]) -> dict[str, Any]:
         assert body == {"plan": self.plan_id}
-        made = self._do_plan({})
+        plan = self._do_plan({})
         _, self.goals = self._after()
         verbs = {"join": "joins", "leave": "leaves", "remove": "is removed"}
         sentences = []
@@ -236,7 +236,7 @@ class FakeRing:
             else:
                 sentences.append(f"{change['node']} {verbs.get(verb, verb)}")
         self.staged = []
-        return self._task(sentences, made["arcs"], made["moves"])
+        return self._task(sentences, plan["arcs"], plan["moves"])
 
     def _task(self, sentences: list[str], partitions: int, moves: int) -> dict[str, Any]:
         name = f"c{len(self.tasks) + 3}-9f21"

@@ -13,7 +13,7 @@ from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text, natural_order, size_text
 from dynamo.core.base import reports
 
-FATES = {
+VERB_LABELS = {
     "join": "joins",
     "leave": "leaves",
     "remove": "removed",
@@ -34,13 +34,13 @@ def draw(shell: Shell, plan: reports.Plan) -> None:
 
 def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     """Yield the styled label and text of each risk, warning and violation."""
-    found = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
-    found += [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
-    found += [(("broken", "bold red"), text) for text in plan["violations"]]
-    yield from found
+    notes = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
+    notes += [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
+    notes += [(("broken", "bold red"), text) for text in plan["violations"]]
+    yield from notes
     if plan.get("loss"):
         yield ("LOSS", "bold red"), str(plan["loss"])
-    elif not found:
+    elif not notes:
         yield ("ok", "green"), "No single node failure during the change would break a quorum."
 
 
@@ -48,16 +48,16 @@ def _node_table(plan: reports.Plan) -> Any:
     nodes = plan["nodes"]
     zones = any(node["zone"] for node in nodes)
     weights = any(node["weight"] != 1 for node in nodes)
-    fates = _fates(plan["staged"])
+    labels = _labels_by_node(plan["staged"])
     rows = []
     for node in sorted(nodes, key=lambda node: natural_order(node["node"])):
         cells: list[Any] = [node["node"]]
         cells += [node["zone"] or "–"] if zones else []
         cells += [str(node["weight"])] if weights else []
         shown = node["state"].upper() if node["state"] == "down" else node["state"]
-        fate = fates.get(node["node"], "")
+        label = labels.get(node["node"], "")
         state = (shown, STATE_STYLES.get(node["state"], ""))
-        cells.append(show.text(state, (f", {fate}" if fate else "", "bold")))
+        cells.append(show.text(state, (f", {label}" if label else "", "bold")))
         cells += [
             _change(node["primary_now"], node["primary_after"], plan["partitions"]),
             _change(node["replicas_now"], node["replicas_after"], plan["partitions"]),
@@ -67,13 +67,13 @@ def _node_table(plan: reports.Plan) -> Any:
     return show.table([*columns, ">PRIMARY now → after", ">REPLICA now → after"], rows)
 
 
-def _fates(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
-    fates = {}
+def _labels_by_node(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
+    labels = {}
     for change in staged:
-        fates[change["node"]] = FATES.get(change["verb"], change["verb"])
+        labels[change["node"]] = VERB_LABELS.get(change["verb"], change["verb"])
         if change["verb"] == "replace" and change.get("by"):
-            fates[change["by"]] = "joins"
-    return fates
+            labels[change["by"]] = "joins"
+    return labels
 
 
 def _change(now: int, after: int, partitions: int) -> Any:

@@ -12,13 +12,13 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     """Print the node's state, ownership, hints and remaining replicas; silent with --json."""
     if shell.json:
         return
-    found = survey(shell.connection)
-    if node not in found.ring.nodes:
+    ring_survey = survey(shell.connection)
+    if node not in ring_survey.ring.nodes:
         return  # it owns no partitions, so no data can be lost
-    state = found.state(node)
-    silent_s = found.silent_s(node)
+    state = ring_survey.state(node)
+    silent_s = ring_survey.silent_s(node)
     since = f" {duration_text(silent_s)}" if state != "up" and silent_s is not None else ""
-    primary, replica = found.shares()[node]
+    primary, replica = ring_survey.shares()[node]
     shell.print(
         show.text(
             (node, "bold"),
@@ -27,8 +27,8 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
             f"   primary for {100 * primary:.1f} % of the keys, replica for {100 * replica:.1f} %",
         )
     )
-    shell.print(show.text(f"  {_copies(found, node)}"))
-    if waiting := found.hints_for().get(node):
+    shell.print(show.text(f"  {_remaining_replicas(ring_survey, node)}"))
+    if waiting := ring_survey.hints_for().get(node):
         shell.print(
             f"  {plural(waiting, 'hint')} pending for it will go to the new replicas instead."
         )
@@ -39,16 +39,16 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     shell.print()
 
 
-def _copies(found: Survey, node: str) -> str:
+def _remaining_replicas(ring_survey: Survey, node: str) -> str:
     """Describe how many live replicas of the node's partitions remain."""
-    up = [name for name in found.states() if name not in found.away and name != node]
-    held = [owners for owners in found.ring.owners if node in owners]
+    up = [name for name in ring_survey.states() if name not in ring_survey.away and name != node]
+    held = [owners for owners in ring_survey.ring.owners if node in owners]
     if not held:
         return "It owns no partitions."
     left = [sum(name in up for name in owners) for owners in held]
     bare = left.count(0)
     if bare:
-        part = 100 * bare / len(found.ring.owners)
+        part = 100 * bare / len(ring_survey.ring.owners)
         return f"{part:.1f} % of the keys have no other live replica."
     least = min(left)
     return f"Each of its partitions has at least {plural(least, 'other live replica')}."

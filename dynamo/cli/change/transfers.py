@@ -26,7 +26,7 @@ from dynamo.core.base import reports
 # lists them all.
 ROWS_MAX = 20
 # Maximum blockers shown, and partitions listed for each.
-WAITS_MAX, PARTITIONS_MAX = 8, 4
+BLOCKERS_MAX, PARTITIONS_MAX = 8, 4
 # Gossip exchanges shown per node on a wide and on a narrow terminal, and the width threshold.
 PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 
@@ -39,68 +39,70 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 )
 def transfers(shell: Shell) -> None:
     """Show partition transfers, their progress, and what blocks them."""
-    found = survey(shell.connection)
-    answers = ask_those(shell.connection, found, reports.TRANSFERS)
-    known = membership(shell.connection, found)
+    ring_survey = survey(shell.connection)
+    replies = ask_those(shell.connection, ring_survey, reports.TRANSFERS)
+    known = membership(shell.connection, ring_survey)
     if shell.json:
         left = len(known.moving)
-        shell.emit({"arcs_left": left, "nodes": list(answers.values()), "silent": found.silent})
+        shell.emit(
+            {"arcs_left": left, "nodes": list(replies.values()), "silent": ring_survey.silent}
+        )
         return
-    rows = list(transfer_rows(answers))
+    rows = list(transfer_rows(replies))
     if rows:
         columns = ("ACTION", ">PARTITION", "FROM → TO", "PHASE", ">ROWS", ">COPIED", ">ELAPSED")
         shell.print(show.table(columns, rows[:ROWS_MAX]))
         if len(rows) > ROWS_MAX:
             shell.print(f"and {len(rows) - ROWS_MAX:,} more: see --json")
         shell.print()
-        if waits := _waits(answers):
+        if waits := _blockers(replies):
             shell.print(show.notes(waits))
-        for line in _rates(answers):
+        for line in _rates(replies):
             shell.print(line)
-    shell.print(show.text(_transfer_summary(found, known, bool(rows))))
+    shell.print(show.text(_transfer_summary(ring_survey, known, bool(rows))))
     if known.running:
         shell.say(f"\nNext: {suggest.command('tasks', known.running[0]['task'], wait=True)}")
 
 
-def _waits(answers: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
+def _blockers(replies: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
     """List each blocker once, with its first partitions and the next retry."""
     partition_ids: dict[tuple[str, str], list[int]] = {}
     again_ms: dict[tuple[str, str], int] = {}
-    for name, answer in answers.items():
-        for item in answer.get("transfers", ()):
+    for name, reply in replies.items():
+        for item in reply.get("transfers", ()):
             if item.get("why"):
                 key = (name, str(item["why"]))
                 partition_ids.setdefault(key, []).append(item["arc"])
                 again_ms[key] = min(item["retry_ms"], again_ms.get(key, item["retry_ms"]))
-    found = []
-    for (name, why), which in list(partition_ids.items())[:WAITS_MAX]:
+    notes = []
+    for (name, why), which in list(partition_ids.items())[:BLOCKERS_MAX]:
         named = [f"{partition:,}" for partition in which[:PARTITIONS_MAX]]
         if len(which) > PARTITIONS_MAX:
             named.append(f"{len(which) - PARTITIONS_MAX:,} more")
         text = f"{name}, partition{'s' if len(which) > 1 else ''} {join_words(named)}: {why}"
         if again_ms[name, why]:
             text += f"; retrying in {duration_text(again_ms[name, why] / 1000)}"
-        found.append((("waiting", "yellow"), text))
-    return found
+        notes.append((("waiting", "yellow"), text))
+    return notes
 
 
-def _rates(answers: dict[str, reports.Transfers]) -> Iterator[str]:
-    for name, answer in answers.items():
-        rate, limit = answer.get("rate_bytes_per_s", 0), answer.get("limit_bytes_per_s", 0)
+def _rates(replies: dict[str, reports.Transfers]) -> Iterator[str]:
+    for name, reply in replies.items():
+        rate, limit = reply.get("rate_bytes_per_s", 0), reply.get("limit_bytes_per_s", 0)
         if not rate:
             continue
         of = f" of at most {size_text(int(limit))}/s" if limit else ""
         yield f"{escaped(name)} is receiving {size_text(int(rate))}/s{of}."
 
 
-def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
+def _transfer_summary(ring_survey: Survey, known: Membership, some: bool) -> str:
     text = known.change_text()
     if text:
         text = f"{text}."
     elif not some:
         text = "No transfers: every partition is on its target replicas."
-    if found.silent:
-        text += f" No response from {join_words(found.silent)}."
+    if ring_survey.silent:
+        text += f" No response from {join_words(ring_survey.silent)}."
     return text
 
 
@@ -118,62 +120,62 @@ def gossip(shell: Shell) -> None:
 
     VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
-    found = survey(shell.connection)
-    answers = ask_those(shell.connection, found, reports.GOSSIP)
-    known = membership(shell.connection, found)
+    ring_survey = survey(shell.connection)
+    replies = ask_those(shell.connection, ring_survey, reports.GOSSIP)
+    known = membership(shell.connection, ring_survey)
     if shell.json:
         views = known.sides(exact=True)
-        shell.emit({"views": views, "nodes": list(answers.values()), "silent": found.silent})
+        shell.emit({"views": views, "nodes": list(replies.values()), "silent": ring_survey.silent})
         return
     sides = known.sides(exact=True)
-    rows = list(_gossip_rows(found, answers, sides))
+    rows = list(_gossip_rows(ring_survey, replies, sides))
     columns = ("NODE", "STATE", "VIEW", ">ROUNDS", ">ACCEPTED", ">REFUSED", "LAST EXCHANGES")
     shell.print(show.table(columns, rows, spare=("ACCEPTED",)))
     shell.print()
-    shell.print(show.text(*_gossip_summary(found, answers, sides)))
+    shell.print(show.text(*_gossip_summary(ring_survey, replies, sides)))
     if len(sides) > 1:
         again, status = suggest.command("gossip"), suggest.command("status")
         shell.say(f"\nNext: {again} again in a second or two, or {status}")
 
 
 def _gossip_rows(
-    found: Survey, answers: dict[str, reports.Gossip], sides: list[list[str]]
+    ring_survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> Iterator[tuple[Any, ...]]:
     largest = sides[0] if sides else []
-    for name in found.ring.nodes:
-        state = found.state(name)
+    for name in ring_survey.ring.nodes:
+        state = ring_survey.state(name)
         shown = show.text((state.upper() if state == "down" else state, STATE_STYLES[state]))
-        answer = answers.get(name)
-        if not answer or "hash" not in answer:
+        reply = replies.get(name)
+        if not reply or "hash" not in reply:
             yield (name, shown, *("–" for _ in range(5)))
             continue
-        view = (str(answer["hash"])[:8], "green" if name in largest else "yellow")
+        view = (str(reply["hash"])[:8], "green" if name in largest else "yellow")
         yield (
             name,
             shown,
             show.text(view),
-            f"{answer['rounds']:,}",
-            f"{answer['items_taken']:,}",
-            f"{answer['items_refused']:,}",
-            _talks(answer["peers"]),
+            f"{reply['rounds']:,}",
+            f"{reply['items_taken']:,}",
+            f"{reply['items_refused']:,}",
+            _exchanges(reply["peers"]),
         )
 
 
-def _talks(peers: dict[str, reports.GossipPeer]) -> Any:
+def _exchanges(peers: dict[str, reports.GossipPeer]) -> Any:
     """List exchanges, latest first. Peers whose state differed are yellow."""
     most = PEERS_MAX if show.columns() >= WIDE else PEERS_MIN
     latest = sorted(peers.items(), key=lambda peer: (peer[1]["ago_ms"], natural_order(peer[0])))[
         :most
     ]
     parts: list[str | tuple[str, str]] = []
-    for name, talk in latest:
-        text = f"{', ' if parts else ''}{name} {duration_text(talk['ago_ms'] / 1000)}"
-        parts.append((text, "" if talk["same"] else "yellow"))
+    for name, exchange in latest:
+        text = f"{', ' if parts else ''}{name} {duration_text(exchange['ago_ms'] / 1000)}"
+        parts.append((text, "" if exchange["same"] else "yellow"))
     return show.text(*parts) if parts else "–"
 
 
 def _gossip_summary(
-    found: Survey, answers: dict[str, reports.Gossip], sides: list[list[str]]
+    ring_survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> list[str | tuple[str, str]]:
     count = sum(map(len, sides))
     if len(sides) > 1:
@@ -186,12 +188,12 @@ def _gossip_summary(
         if count == 1
         else f"All {count} responding nodes agree on"
     )
-    refused = sum(answer.get("items_refused", 0) for answer in answers.values())
+    refused = sum(reply.get("items_refused", 0) for reply in replies.values())
     text = f": {who[0].lower()}{who[1:]} the ring."
     if refused:
         text += (
             f" Refused since startup: {plural(refused, 'item')}, malformed or from another ring."
         )
-    if found.silent:
-        text += f" No response from {join_words(found.silent)}."
+    if ring_survey.silent:
+        text += f" No response from {join_words(ring_survey.silent)}."
     return [("CONVERGED", "bold green"), text]

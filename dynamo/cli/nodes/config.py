@@ -168,12 +168,12 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
         f"{_source(path)}: {text}" for path in good for text in _stored_differences(good[path])
     ]
     if shell.json:
-        told: list[dict[str, Any]] = [
+        results: list[dict[str, Any]] = [
             {"file": str(path), "ok": path in good}
             | ({"node": good[path].name} if path in good else error_json(bad[path]))
             for path in chosen
         ]
-        shell.emit({"files": told, "differences": differences})
+        shell.emit({"files": results, "differences": differences})
     else:
         for path in chosen:
             _print_checked(shell, path, good.get(path), bad.get(path))
@@ -340,7 +340,7 @@ def init(
     """
     from dynamo.cli.nodes.config_init import write, write_joiners
 
-    places = _places(hosts, nodes)
+    places = _hosts(hosts, nodes)
     if join is None:
         if zone:
             raise click.UsageError(
@@ -358,7 +358,7 @@ def init(
         write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
 
 
-def _places(hosts: str | None, nodes: int | None) -> list[str]:
+def _hosts(hosts: str | None, nodes: int | None) -> list[str]:
     """The host of each node; this machine's own where none is named."""
     if hosts is None:
         return [LOOPBACK] * (nodes or 1)

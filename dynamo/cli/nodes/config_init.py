@@ -18,7 +18,7 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes.initial_keys import SECRET, found_keys, join_keys, key_line
+from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_keys
 from dynamo.client.formatting import join_words
 from dynamo.server.initial_keys import FIRST_ADMIN
 from dynamo.textfile import EncodingError, read_text
@@ -33,7 +33,7 @@ DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 SEEDS = 5
 ADMIN_FILE = f"{FIRST_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
-Place = dict[str, str]  # name, client and peer of a node
+MemberAddresses = dict[str, str]  # name, client and peer of a node
 
 _HEAD = """\
 # Node {name} {what} the ring {cluster!r}; written by `dynamo config init`.
@@ -102,7 +102,7 @@ def write(
     directory.mkdir(parents=True, exist_ok=True)
     keys = None
     if secure or any(not host.startswith("127.") for host in hosts):
-        keys = found_keys(directory, [member["name"] for member in members])
+        keys = new_ring_keys(directory, [member["name"] for member in members])
     publics = keys.nodes if keys else {}
     listed = "\n".join(
         _MEMBER.format(**member, key=_key_of(publics.get(member["name"]))) for member in members
@@ -124,12 +124,14 @@ def write(
             members=listed,
         )
         file.write_text(text, "utf-8")
-    _check(directory, [*files], keys.made if keys else [])
-    _tell(shell, directory, files, keys is not None)
+    _check(directory, [*files], keys.new_files if keys else [])
+    _print_result(shell, directory, files, keys is not None)
     _warn_of_ports(shell, members)
 
 
-def _members(hosts: list[str], number: int, client_port: int, peer_port: int) -> list[Place]:
+def _members(
+    hosts: list[str], number: int, client_port: int, peer_port: int
+) -> list[MemberAddresses]:
     """Number nodes from `number`, assigning consecutive ports on each host."""
     if any(abs(client_port - peer_port) < hosts.count(host) for host in hosts):
         raise click.UsageError(
@@ -178,7 +180,7 @@ def write_joiners(
     _refuse_existing(list(files), force)
     others = [*_joiners_beside(join, known), *(member["peer"] for member in members)]
     directory.mkdir(parents=True, exist_ok=True)
-    made = join_keys(directory, [member["name"] for member in members]) if known.key else []
+    key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
     for file, member in files.items():
         text = (_HEAD + _JOINER).format(
             **member,
@@ -191,8 +193,8 @@ def write_joiners(
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
         )
         file.write_text(text, "utf-8")
-    _check(directory, [*files], made)
-    _tell_joiners(shell, files, known.key is not None)
+    _check(directory, [*files], key_files)
+    _print_joiners(shell, files, known.key is not None)
     _warn_of_ports(shell, members)
 
 
@@ -200,10 +202,10 @@ def _taken(
     known: Settings, directories: set[Path], hosts: list[str]
 ) -> tuple[list[str], list[int], list[int]]:
     """Names of nodes, and their client and peer ports on `hosts`, as far as files tell."""
-    found = [known.me, *known.members]
+    members = [known.me, *known.members]
     sections = [
         {"name": x.name, "client": f"{x.host}:{x.client_port}", "peer": f"{x.host}:{x.peer_port}"}
-        for x in found
+        for x in members
     ]
     for file in sorted(file for directory in directories for file in directory.glob("*.toml")):
         with suppress(OSError, tomllib.TOMLDecodeError, EncodingError):
@@ -255,7 +257,7 @@ def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) ->
     }
 
 
-def _tell_joiners(shell: Shell, files: dict[Path, Place], keys: bool) -> None:
+def _print_joiners(shell: Shell, files: dict[Path, MemberAddresses], keys: bool) -> None:
     names = [member["name"] for member in files.values()]
     commands = [suggest.command("keys admit", f.with_suffix(".key")) for f in files]
     commands = [*(commands if keys else []), *_starts(files)]
@@ -283,7 +285,7 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
         )
 
 
-def _check(directory: Path, files: list[Path], made: list[Path]) -> None:
+def _check(directory: Path, files: list[Path], key_files: list[Path]) -> None:
     """Validate the generated files, and remove them if they are invalid."""
     from dynamo.server.config import ConfigError, load
 
@@ -291,14 +293,16 @@ def _check(directory: Path, files: list[Path], made: list[Path]) -> None:
         for file in files:
             load(file, {}, make=False)
     except ConfigError:
-        for file in (*files, *made):
+        for file in (*files, *key_files):
             file.unlink()
         with suppress(OSError):  # not empty: not ours
             directory.rmdir()
         raise
 
 
-def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -> None:
+def _print_result(
+    shell: Shell, directory: Path, files: dict[Path, MemberAddresses], keys: bool
+) -> None:
     clients = [member["client"] for member in files.values()]
     commands = [*_starts(files)]
     if keys:
@@ -319,7 +323,7 @@ def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -
         shell.print(f"  {line}")
 
 
-def _starts(files: dict[Path, Place]) -> Iterator[str]:
+def _starts(files: dict[Path, MemberAddresses]) -> Iterator[str]:
     """How to start each node: here, or on its machine, with its files copied there."""
     for file, member in files.items():
         host = member["client"].rpartition(":")[0]
@@ -336,7 +340,7 @@ def _starts(files: dict[Path, Place]) -> Iterator[str]:
         yield f"{start} 2> {log} &"
 
 
-def _warn_of_ports(shell: Shell, members: list[Place]) -> None:
+def _warn_of_ports(shell: Shell, members: list[MemberAddresses]) -> None:
     addresses = [member[port] for port in ("client", "peer") for member in members]
     ports = [int(_port(address)) for address in addresses if address.startswith("127.")]
     taken = [port for port in ports if not is_free(port)]

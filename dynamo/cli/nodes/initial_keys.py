@@ -27,20 +27,20 @@ class Keys(NamedTuple):
 
     nodes: dict[str, str]
     admin: str
-    made: list[Path]
+    new_files: list[Path]
 
 
-def found_keys(directory: Path, names: list[str]) -> Keys:
+def new_ring_keys(directory: Path, names: list[str]) -> Keys:
     """Generate a cluster secret, a key for each node and an admin key.
 
     Existing keys are kept, so configuration files can be regenerated with --force.
     """
     secret = directory / SECRET
-    made = [] if secret.exists() else [secret]
+    new_files = [] if secret.exists() else [secret]
     make_ring_secret(secret)
     server = port_pair(read_ring_secret(secret)[1], CLIENT).public
-    publics = {name: _key(directory, name, "", made) for name in names}
-    return Keys(publics, _key(directory, FIRST_ADMIN, server, made), made)
+    publics = {name: _key(directory, name, "", new_files) for name in names}
+    return Keys(publics, _key(directory, FIRST_ADMIN, server, new_files), new_files)
 
 
 def shared_secrets(directory: Path) -> list[Path]:
@@ -53,26 +53,26 @@ def shared_secrets(directory: Path) -> list[Path]:
                 "directory for a new ring"
             )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    keys, pair = found_keys(directory, []), new_pair()
+    keys, pair = new_ring_keys(directory, []), new_pair()
     fields = {"name": ALL_NODES, "public": pair.public, "secret": pair.secret, "admin": keys.admin}
     if not files[-1].exists() and write_secret(files[-1], fields):
-        keys.made.append(files[-1])
-    return keys.made
+        keys.new_files.append(files[-1])
+    return keys.new_files
 
 
 def join_keys(directory: Path, names: list[str]) -> list[Path]:
     """Generate a key for each joining node, and return the newly created files."""
-    made: list[Path] = []
+    new_files: list[Path] = []
     for name in names:
-        _key(directory, name, "", made)
-    return made
+        _key(directory, name, "", new_files)
+    return new_files
 
 
-def _key(directory: Path, name: str, server: str, made: list[Path]) -> str:
+def _key(directory: Path, name: str, server: str, new_files: list[Path]) -> str:
     path = directory / f"{name}.key"
     if not path.exists():
         write_key(path, name, new_pair(), server)
-        made.append(path)
+        new_files.append(path)
     return read_key(path)[1].public
 
 
