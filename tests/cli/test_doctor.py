@@ -214,6 +214,10 @@ def test_each_check_detects_its_problem_and_suggests_a_fix(
     found = findings(facts(told))
     assert what in found[check][0].told
     assert fix in found[check][0].fix
+    finding = found[check][0]
+    # The reason for a stalled transfer is a node's own text, and may name other nodes.
+    named = {"n1"} if check == "transfers" else {name for name in NAMES if name in finding.what}
+    assert set(finding.nodes) == named
     assert len(found) == (2 if break_it is old_hints_of_a_dead_node else 1)
 
 
