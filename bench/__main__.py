@@ -134,16 +134,16 @@ def _report(options: Namespace) -> int:
 
 
 def _verify(options: Namespace) -> int:
-    found = {}
+    results = {}
     for path in options.files:
         good, table = recount.verify(files.read(path), files.locate(path).parent / oplog.FOLDER)
-        found[path] = {"good": good, "lines": table.rows}
+        results[path] = {"good": good, "lines": table.rows}
         if not options.json:
             text = f"{path}: the results {'match' if good else 'DO NOT match'} the log within 1%."
             benchview.print_report(Report(path, [(good, text)], [table], []))
     if options.json:
-        print(json.dumps(found, indent=2))
-    return FINE if all(each["good"] for each in found.values()) else WRONG
+        print(json.dumps(results, indent=2))
+    return FINE if all(each["good"] for each in results.values()) else WRONG
 
 
 def _list(options: Namespace) -> int:

@@ -25,9 +25,9 @@ def number(low: float, high: float) -> Callable[[str], float]:
     """Return an argument type for a bounded number, which has the type of `low`."""
 
     def value(text: str) -> float:
-        if not low <= (found := type(low)(text.replace(",", ""))) <= high:
+        if not low <= (value := type(low)(text.replace(",", ""))) <= high:
             raise ArgumentTypeError(f"{text!r} is not from {low:,} to {high:,}")
-        return found
+        return value
 
     value.__name__ = type(low).__name__  # argparse says "invalid int value"
     return value
@@ -42,9 +42,9 @@ def listed(item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
 
 def pattern(regex: str, example: str, convert: Callable[..., T]) -> Callable[[str], T]:
     def value(text: str) -> T:
-        if not (found := re.fullmatch(regex, text)):
+        if not (match := re.fullmatch(regex, text)):
             raise ArgumentTypeError(f"{text!r} is not a value such as {example}")
-        return convert(*found.groups())
+        return convert(*match.groups())
 
     return value
 
@@ -236,5 +236,5 @@ def config(kind: type[T], options: Namespace, **others: object) -> T:
 def setup(options: Namespace) -> Setup:
     """Build the setup of a run or a sweep."""
     knobs = {name: getattr(options, name) for name in ("n", "partitions") if getattr(options, name)}
-    made = config(Setup, options, knobs=knobs | dict(options.set or []))
-    return made.closed(made.in_flight) if made.in_flight else made
+    configured = config(Setup, options, knobs=knobs | dict(options.set or []))
+    return configured.closed(configured.in_flight) if configured.in_flight else configured

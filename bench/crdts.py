@@ -54,24 +54,24 @@ def measure(size: int, calls: int) -> Costs:
                 for name in fields:
                     visits.counter(name).increment()
 
-        found = {"set: add all": cost(lambda _: members.add(*names), 1)}
+        costs = {"set: add all": cost(lambda _: members.add(*names), 1)}
         for at in range(0, size, LOAD_BATCH):
             increment(names[at : at + LOAD_BATCH])
-        found["set: add one"] = cost(lambda i: members.add(f"new:{i}"), calls)
-        found["set: discard one"] = cost(lambda i: members.discard(f"new:{i}"), calls)
-        found["map: change one"] = cost(lambda _: increment(names[:1]), calls)
-        found["set: read"] = cost(lambda _: members.value, calls)
-        found["set: discard 100"] = cost(lambda _: members.discard(*names[:100]), 1)
+        costs["set: add one"] = cost(lambda i: members.add(f"new:{i}"), calls)
+        costs["set: discard one"] = cost(lambda i: members.discard(f"new:{i}"), calls)
+        costs["map: change one"] = cost(lambda _: increment(names[:1]), calls)
+        costs["set: read"] = cost(lambda _: members.value, calls)
+        costs["set: discard 100"] = cost(lambda _: members.discard(*names[:100]), 1)
         visits = dict.fromkeys(names, 1) | {names[0]: 1 + calls}
         if members.value != set(names[100:]) or kv["visits"] != visits:
             raise SystemExit("the values read back are wrong")
-    return found
+    return costs
 
 
 def measure_with(python: str, size: int, calls: int) -> Costs:
     command = [python, "-I", __file__, "--json", f"--calls={calls}", str(size)]
-    found: Costs = json.loads(subprocess.check_output(command))
-    return found
+    costs: Costs = json.loads(subprocess.check_output(command))
+    return costs
 
 
 def cell(rounds: list[list[Costs]], name: str, side: int) -> str:

@@ -111,9 +111,9 @@ def verdict(ratio: Ratio) -> tuple[float, bool]:
 def main() -> int:
     failed = False
     for ratio in (*RATIOS, *pieces()):
-        found, over = verdict(ratio)
+        lowest, over = verdict(ratio)
         failed |= over
-        print(f"{ratio.name:54} {found:7.2f}  limit {ratio.limit:g}{'  OVER' if over else ''}")
+        print(f"{ratio.name:54} {lowest:7.2f}  limit {ratio.limit:g}{'  OVER' if over else ''}")
     return int(failed)
 
 

@@ -24,20 +24,20 @@ def everything() -> dict[str, Any]:
 
 
 def _workload(name: str) -> dict[str, str]:
-    found = workloads.load(name)
-    return {"title": found.title, "about": found.about, "does": found.describe()}
+    workload = workloads.load(name)
+    return {"title": workload.title, "about": workload.about, "does": workload.describe()}
 
 
 def text() -> str:
-    found = everything()
+    available = everything()
     lines = ["Workloads (python -m bench run NAME):"]
-    for name, workload in found["workloads"].items():
+    for name, workload in available["workloads"].items():
         lines.append(f"  {name:12} {workload['title']}")
         for part in (workload["about"], workload["does"]):
             lines += textwrap.wrap(part, WIDTH - 15, initial_indent=" " * 15,
                                    subsequent_indent=" " * 15)  # fmt: skip
-    lines += ["", "Faults (run --faults NAME): " + ", ".join(found["faults"])]
+    lines += ["", "Faults (run --faults NAME): " + ", ".join(available["faults"])]
     lines += ["", "Stores (python -m bench peers):"]
-    for name, state in found["stores"].items():
+    for name, state in available["stores"].items():
         lines.append(f"  {name:12} {state['missing'] or 'ready'}")
     return "\n".join(lines)

@@ -40,10 +40,10 @@ def memory_mb(pids: Iterable[int]) -> list[float]:
 
 def descendants(pid: int) -> list[int]:
     stats = {int(entry): _stat(int(entry)) for entry in os.listdir("/proc") if entry.isdigit()}
-    found = [pid]
-    for parent in found:
-        found += [child for child, stat in stats.items() if stat and int(stat[1]) == parent]
-    return found[1:]
+    pids = [pid]
+    for parent in pids:
+        pids += [child for child, stat in stats.items() if stat and int(stat[1]) == parent]
+    return pids[1:]
 
 
 class Usage(NamedTuple):

@@ -43,7 +43,7 @@ def owners_of(ring: Ring) -> list[tuple[str, ...]]:
 @contextmanager
 def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
     """Collect `samples`, and finally the increase of `counters`, which a restart understates."""
-    found: Json = {"every_s": EVERY_S, "samples": []}
+    metrics: Json = {"every_s": EVERY_S, "samples": []}
     nodes, pids, admin, stop = (
         addresses_of(ring),
         pids_of(ring),
@@ -62,7 +62,7 @@ def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
                 "hints": sum(sum(a["hints"].values()) for a in answers),
                 "pending": sum(a["pending"] for a in answers),
             }
-            found["samples"].append(point)
+            metrics["samples"].append(point)
 
     def counters() -> Counter[tuple[str, str]]:
         stats = {node: answer["stats"] for node, answer in status(ring).items()}
@@ -71,12 +71,12 @@ def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
     before, thread = counters(), threading.Thread(target=sample, daemon=True)
     thread.start()
     try:
-        yield found
+        yield metrics
     finally:
         stop.set()
         thread.join()
     increase = counters() - before
-    found["counters"] = {name: sum(increase[node, name] for node in nodes) for name in COUNTERS}
+    metrics["counters"] = {name: sum(increase[node, name] for node in nodes) for name in COUNTERS}
 
 
 def balance(ring: Ring) -> Json:

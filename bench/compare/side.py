@@ -43,8 +43,8 @@ async def measure_ring(
             send(dynamo.__file__)
             turns = count()
             while await asyncio.to_thread(sys.stdin.readline):
-                found = await quick.puts_and_gets(kv, config, f"turn-{next(turns)}")
-                send({f"{op} {name}": found[op][name] for op in found for name in METRICS})
+                phases = await quick.puts_and_gets(kv, config, f"turn-{next(turns)}")
+                send({f"{op} {name}": phases[op][name] for op in phases for name in METRICS})
 
 
 def measure_components(only: str, seconds: float) -> None:

@@ -32,8 +32,8 @@ def paired(
     logs = [math.log(y / x) for x, y in zip(a, b, strict=True)]
     rng = random.Random(seed)
     drawn = sorted(median(rng.choices(logs, k=len(logs))) for _ in range(ROUNDS))
-    found = _result(median(logs), drawn, _sign_flips(logs, rng), 2 ** len(logs), alpha)
-    return found | {"pairs": len(logs)}
+    test = _result(median(logs), drawn, _sign_flips(logs, rng), 2 ** len(logs), alpha)
+    return test | {"pairs": len(logs)}
 
 
 def unpaired(
@@ -48,11 +48,11 @@ def unpaired(
         median(rng.choices(y, k=len(y))) - median(rng.choices(x, k=len(x))) for _ in range(ROUNDS)
     )
     pool = _signed_ranks([value - min(*x, *y) + 1 for value in (*x, *y)])
-    found = abs(fmean(pool[len(x) :]) - fmean(pool[: len(x)]))
+    observed = abs(fmean(pool[len(x) :]) - fmean(pool[: len(x)]))
     as_extreme = 0
     for _ in range(ROUNDS):
         rng.shuffle(pool)
-        as_extreme += abs(fmean(pool[len(x) :]) - fmean(pool[: len(x)])) >= found - 1e-12
+        as_extreme += abs(fmean(pool[len(x) :]) - fmean(pool[: len(x)])) >= observed - 1e-12
     p = (as_extreme + 1) / (ROUNDS + 1)
     return _result(median(y) - median(x), drawn, p, math.comb(len(pool), len(x)), alpha)
 
@@ -83,28 +83,28 @@ def _signed_ranks(logs: Sequence[float]) -> list[float]:
 def _sign_flips(values: Sequence[float], rng: random.Random) -> float:
     """Return the two-sided p-value of the signed ranks."""
     logs = _signed_ranks(values)
-    found = abs(math.fsum(logs)) - 1e-12
+    observed = abs(math.fsum(logs)) - 1e-12
     count = len(logs)
     if count <= EXACT_PAIRS_MAX:
         hits = sum(
-            abs(math.fsum(-x if mask >> i & 1 else x for i, x in enumerate(logs))) >= found
+            abs(math.fsum(-x if mask >> i & 1 else x for i, x in enumerate(logs))) >= observed
             for mask in range(1 << count)
         )
         return hits / (1 << count)
     hits = sum(
-        abs(math.fsum(x if rng.random() < 0.5 else -x for x in logs)) >= found
+        abs(math.fsum(x if rng.random() < 0.5 else -x for x in logs)) >= observed
         for _ in range(ROUNDS)
     )
     return (hits + 1) / (ROUNDS + 1)
 
 
-def sentence(found: dict[str, Any], higher_is_better: bool, relevant: float) -> str:
+def sentence(test: dict[str, Any], higher_is_better: bool, relevant: float) -> str:
     """Describe the result of a test."""
-    change = found["ratio"] - 1
-    span = f"{found['low'] - 1:+.1%} to {found['high'] - 1:+.1%}"
-    if not found["enough"]:
+    change = test["ratio"] - 1
+    span = f"{test['low'] - 1:+.1%} to {test['high'] - 1:+.1%}"
+    if not test["enough"]:
         return f"{change:+.1%} ({span}): too few repeats to tell"
-    if not found["real"]:
+    if not test["real"]:
         return f"{change:+.1%} ({span}): within noise"
     better = (change > 0) == higher_is_better
     word = "better" if better else "worse"

@@ -61,8 +61,8 @@ def run(config: Config, progress: Progress) -> Json:
             samples = alternate(a, b, config.pairs, progress)
         about += " slowed by {plant:.1%}" * bool(config.plant) + "; {pairs} pairs of {seconds:g} s"
         about += "; {durability}, {in_flight} in flight, {size} B" * (config.what == "ring")
-    found = judge(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
-    return document("compare", config, about=about.format(**vars(config)), **found)
+    tests = judge(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
+    return document("compare", config, about=about.format(**vars(config)), **tests)
 
 
 def _kind(path: str) -> str:
@@ -103,8 +103,8 @@ def side(checkout: Path, config: Config, extra_path: str = "") -> Iterator[Measu
         return json.loads(reply)
 
     try:
-        if not (found := Path(str(request(b"")))).is_relative_to(checkout):
-            raise ValueError(f"Python imported dynamo from {found.parent}, not from {checkout}")
+        if not (imported := Path(str(request(b"")))).is_relative_to(checkout):
+            raise ValueError(f"Python imported dynamo from {imported.parent}, not from {checkout}")
         yield request
     finally:
         try:
@@ -127,12 +127,12 @@ def _saved_samples(config: Config) -> list[Samples]:
 
 
 def _metrics(repeat: Json) -> dict[str, float]:
-    found = {}
+    metrics = {}
     for kind, row in repeat["ops"].items():
         if kind != "all" or len(repeat["ops"]) > 2:
-            found[f"{kind} ops_s"] = row["ops_s"]
-            found |= {f"{kind} {name}": row["response"][name] for name in ("p50_ms", "p99_ms")}
-    return found | ({"cpu_us": repeat["cpu"]["us_per_op"]} if repeat.get("cpu") else {})
+            metrics[f"{kind} ops_s"] = row["ops_s"]
+            metrics |= {f"{kind} {name}": row["response"][name] for name in ("p50_ms", "p99_ms")}
+    return metrics | ({"cpu_us": repeat["cpu"]["us_per_op"]} if repeat.get("cpu") else {})
 
 
 def judge(a: Samples, b: Samples, *, relevant: float, paired: bool) -> Json:

@@ -48,10 +48,10 @@ class Config:
 def run(config: Config, progress: Progress) -> Json:
     progress("Starting", 0.0)
     with dynamo.local(nodes=config.nodes, durability=config.durability) as ring:
-        found = run_interruptible(_scenario(ring, config, progress))
+        measured = run_interruptible(_scenario(ring, config, progress))
     about = "{nodes} nodes, {keys:,} keys, {rate:,.0f} ops/s; one node down for {seconds:g} s; "
     about += "network partitions: {cuts} x {cut_s:g} s"
-    result = document("outage", config, about=about.format(**vars(config)), **found)
+    result = document("outage", config, about=about.format(**vars(config)), **measured)
     return result | {"good": all(good for good, _ in verdicts(result))}
 
 
@@ -60,7 +60,7 @@ async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
         await kv.wait_converged(GIVE_UP_S)
         return round(time.monotonic() - since, 2)
 
-    victim, rng, found = ring.nodes[-1], random.Random(config.seed), {"heals_s": []}
+    victim, rng, measured = ring.nodes[-1], random.Random(config.seed), {"heals_s": []}
     async with ring.async_client(timeout=config.timeout_s, merge=max) as kv:
         await for_each(range(config.keys), lambda n: kv.put(key_of(n), b"v" * config.size))
         traffic = Traffic(kv, config.keys, config.size, config.timeout_s)
@@ -73,20 +73,22 @@ async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
             await asyncio.sleep(config.seconds)
             restarted = traffic.began + traffic.mark(f"{victim} restarted")
             await asyncio.to_thread(ring.start, victim)
-            found["back_equal_s"] = await converged(restarted)
+            measured["back_equal_s"] = await converged(restarted)
             traffic.mark("network partitions")
             for number in range(config.cuts):
                 progress("Partitioning and healing", 0.3 + 0.7 * number / config.cuts)
                 await asyncio.to_thread(ring.partition, rng.sample(ring.nodes, 2))
                 await asyncio.sleep(config.cut_s)
                 await asyncio.to_thread(ring.heal)
-                found["heals_s"].append(await converged(time.monotonic()))
+                measured["heals_s"].append(await converged(time.monotonic()))
             traffic.mark("end")
     for name, (_, at) in PHASES.items():
-        found[name] = traffic.between(traffic.marks[at]["at_s"], traffic.marks[at + 1]["at_s"])[0]
+        measured[name] = traffic.between(traffic.marks[at]["at_s"], traffic.marks[at + 1]["at_s"])[
+            0
+        ]
     if config.log:
-        found["log"] = oplog.write(Path(config.log), [traffic.ops], traffic.began)
-    return found | {"marks": traffic.marks, "series": traffic.series()}
+        measured["log"] = oplog.write(Path(config.log), [traffic.ops], traffic.began)
+    return measured | {"marks": traffic.marks, "series": traffic.series()}
 
 
 def verdicts(result: Json) -> list[Verdict]:

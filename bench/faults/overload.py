@@ -115,7 +115,7 @@ def run(config: Config, progress: Progress) -> Json:
     def overload() -> None:
         time.sleep(max(0.0, began + config.calm_s - time.monotonic()))
         with ExitStack() as stack:
-            found["nuisances"] = (
+            measured["nuisances"] = (
                 stack.enter_context(Nuisances(ring)).counts if config.nuisances else {}
             )
             while (left := began + config.calm_s + config.seconds - time.monotonic()) > 0:
@@ -128,27 +128,27 @@ def run(config: Config, progress: Progress) -> Json:
     with dynamo.local(nodes=config.nodes, durability=config.durability, **limit) as ring:
         ramp = [(RAMP_S, float(load)) for load in ([config.capacity] * 2 if limit else RAMP)]
         steps = _means(rows_of(offer(ring, config, time.monotonic() + LEAD_S, ramp)), ramp)
-        found = {"ramp": steps, "peak": max(step["ok"] for step in steps)}
-        rate, began = float(config.capacity or found["peak"]), time.monotonic() + LEAD_S
+        measured = {"ramp": steps, "peak": max(step["ok"] for step in steps)}
+        rate, began = float(config.capacity or measured["peak"]), time.monotonic() + LEAD_S
         phases = [(config.calm_s, rate / 2), (config.seconds, rate * config.times)]
         phases.append((3 * config.calm_s, rate / 2))
         with monitoring(ring, began, ASK_S) as nodes:
             logs = offer(ring, config, began, phases, overload)
-    found |= _figures(phases, logs, nodes["samples"])
+    measured |= _figures(phases, logs, nodes["samples"])
     about = f"{config.nodes} nodes, rate limit {config.capacity or 'off'}; "
     about += f"{rate * config.times:,.0f} ops/s offered for {config.seconds:g} s"
-    valid = found["load"]["unsent"] <= 0.1 * found["load"]["due"] or not limit
-    result = document("overload", config, about=about, valid=valid, **found)
+    valid = measured["load"]["unsent"] <= 0.1 * measured["load"]["due"] or not limit
+    result = document("overload", config, about=about, valid=valid, **measured)
     return result | {"good": all(good for good, _ in verdicts(result))}
 
 
 def _means(rows: dict[int, Row], steps: list[Step]) -> list[Json]:
-    found, at_s = [], 0.0
+    means, at_s = [], 0.0
     for seconds, rate in steps:
         start_s = at_s + min(SETTLING_S, seconds / 2)
         at_s += seconds
-        found.append({"offered": rate, **mean(rows, start_s, at_s)})
-    return found
+        means.append({"offered": rate, **mean(rows, start_s, at_s)})
+    return means
 
 
 def _figures(phases: list[Step], logs: list[Json], points: list[Json]) -> Json:
@@ -196,7 +196,7 @@ def report(result: Json) -> Report:
         p50, p99 = phase[f"{prefix}p50_ms"], phase[f"{prefix}p99_ms"]
         return "none" if p50 is None else f"{p50:,.0f} ms, {p99:,.0f} ms"
 
-    load, clients, found = result["load"], result["clients"], verdicts(result)
+    load, clients, lines = result["load"], result["clients"], verdicts(result)
     rows = [
         ("sent", f"{load['due']:,.0f}/s", f"{load['unsent']:,.0f}/s could not be sent"),
         ("goodput", f"{load['ok']:,.0f}/s", f"peak {result['peak']:,.0f}/s"),
@@ -210,5 +210,5 @@ def report(result: Json) -> Report:
         more = "{garbage:,} garbage messages, {stood_still:,} node pauses".format(**counts)
         rows.append(("idle connections", f"{counts['idle']:,}", more))
     if not result["valid"]:
-        found.append((False, "The load generator could not offer the requested rate."))
-    return compose(result, found + others_busy([result]), [Table(COLUMNS, rows, 3)])
+        lines.append((False, "The load generator could not offer the requested rate."))
+    return compose(result, lines + others_busy([result]), [Table(COLUMNS, rows, 3)])

@@ -57,13 +57,13 @@ def run(config: Config, progress: Progress) -> Json:
         bulk.fill(ring, config.keys, config.size, progress)
         began = time.monotonic()
         bulk.start_all(ring)
-        found = {"starts_s": round(time.monotonic() - began, 2)}
-        found |= run_interruptible(_scenario(ring, config, progress))
+        measured = {"starts_s": round(time.monotonic() - began, 2)}
+        measured |= run_interruptible(_scenario(ring, config, progress))
         progress("Measuring idle nodes", 0.9)
-        found["idle"] = _idle(ring, config.idle_s)
+        measured["idle"] = _idle(ring, config.idle_s)
     about = "{nodes} nodes, {keys:,} keys of {size} B, {changed:.1%} changed with one node down"
     return document(
-        "reunion", config, about=about.format(**vars(config)), good=found["equal"], **found
+        "reunion", config, about=about.format(**vars(config)), good=measured["equal"], **measured
     )
 
 

@@ -75,16 +75,16 @@ def _preset(name: str, nodes: list[str], seconds: float) -> list[Step]:
 def _custom(text: str) -> list[Step]:
     steps = []
     for part in filter(None, (part.strip() for part in text.split(";"))):
-        found = _STEP.match(part)
-        verb = found[1] if found else ""
-        names = tuple(re.findall(r"\w+", found[2])) if found else ()
+        match = _STEP.match(part)
+        verb = match[1] if match else ""
+        names = tuple(re.findall(r"\w+", match[2])) if match else ()
         right = {"heal": not names, "partition": bool(names)}.get(verb, len(names) == 1)
-        if found is None or verb not in VERBS or not right:
+        if match is None or verb not in VERBS or not right:
             raise FaultError(
                 f"{part!r} is not a fault: use {', '.join(PRESETS)}, or steps such as "
                 f"'kill n3 @ 5s; start n3 @ 10s' with {', '.join(VERBS)}"
             )
-        steps.append(Step(float(found[3]), verb, names))
+        steps.append(Step(float(match[3]), verb, names))
     return sorted(steps, key=lambda step: step.at_s)
 
 

@@ -74,12 +74,12 @@ class Traffic:
     def between(self, start_s: float, end_s: float, intervals: int = 1) -> list[Json]:
         """Summarize the operations that were due in each interval of a period."""
         period = Settings(seconds=max(end_s - start_s, 0.01), timeout_s=self._timeout_s)
-        found = []
+        summaries = []
         for each in tally([self.ops], self.began + start_s, period, intervals)["all"]:
             times = Latencies.of(each.response).percentiles()
             counts = {"ok": each.outcomes[OK], "failed": each.failed}
-            found.append(counts | times | {"slowest_ms": times["max_ms"]})
-        return found
+            summaries.append(counts | times | {"slowest_ms": times["max_ms"]})
+        return summaries
 
     def series(self) -> list[Json]:
         """Summarize each second in which operations were due."""

@@ -107,7 +107,7 @@ class Trial:
         return self.running.spec | ({"groups": workload.groups} if workload.groups else {})
 
     def measure(self, setup: Setup, workload: Workload, load: bool = True) -> Json:
-        ring, found = self.running.ring, {}
+        ring, measured = self.running.ring, {}
         spec = self._spec(workload) | (self.running.any_replica if workload.any_replica else {})
         vias = [{"via": str(a)} for a in addresses_of(ring).values()] if setup.pinned else [{}]
         specs = [spec | vias[number % len(vias)] for number in range(setup.processes)]
@@ -120,26 +120,26 @@ class Trial:
                 pool.load()
             start, pids = pool.start(setup), [process.pid for process in pool.processes]
             if ring is not None:
-                found["nodes"] = stack.enter_context(monitoring(ring, start))
+                measured["nodes"] = stack.enter_context(monitoring(ring, start))
                 if steps := timeline.parse(setup.faults, ring.nodes, setup.seconds):
-                    stack.enter_context(timeline.Timeline(ring, steps, start, found))
+                    stack.enter_context(timeline.Timeline(ring, steps, start, measured))
             pool.wait(start, f"Running {workload.name}, {level}")
             before = Usage.now(pids)
             pool.wait(start + setup.seconds, f"Running {workload.name}, {level}")
             used = Usage.now(pids).since(before)
-            found |= summarize(pool, start, setup, True, self.noop_ops_s)
-        scale = 1e6 / max(1.0, found["ops"]["all"]["ops_s"] * setup.seconds)
-        found["cpu"] = {
+            measured |= summarize(pool, start, setup, True, self.noop_ops_s)
+        scale = 1e6 / max(1.0, measured["ops"]["all"]["ops_s"] * setup.seconds)
+        measured["cpu"] = {
             "us_per_op": round((used.servers + used.workers) * scale, 1),
             "nodes_us_per_op": round(used.servers * scale, 1),
             "clients_us_per_op": round(used.workers * scale, 1),
             "others_busy": used.others_busy,
         }
         if ring is not None:
-            counters, reads = found["nodes"]["counters"], found["siblings"]["reads"]
+            counters, reads = measured["nodes"]["counters"], measured["siblings"]["reads"]
             repairs = counters["read_repairs"] + counters["read_repairs_own"]
-            found["repairs_per_read"] = round(repairs / reads, 6) if reads else 0.0
-        return found | {"memory_mb": memory_mb(self.running.pids)}
+            measured["repairs_per_read"] = round(repairs / reads, 6) if reads else 0.0
+        return measured | {"memory_mb": memory_mb(self.running.pids)}
 
     def check(self, workload: Workload, keys_max: int = CHECKED_KEYS) -> Json:
         """Wait for convergence, and check the data as read from all replicas."""

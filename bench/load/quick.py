@@ -79,9 +79,9 @@ async def puts_and_gets(kv: dynamo.AsyncClient, config: Config, prefix: str = "b
 
 def medians(repeats: Sequence[Figures]) -> Figures:
     """Combine repeats. The maximum latency is kept, since a median would hide a stall."""
-    found = {name: round(median(each[name] for each in repeats), 3) for name in repeats[0]}
+    combined = {name: round(median(each[name] for each in repeats), 3) for name in repeats[0]}
     longest = max(each["max_ms"] for each in repeats)
-    return found | {"max_ms": longest, "spread": spread([each["ops_s"] for each in repeats])}
+    return combined | {"max_ms": longest, "spread": spread([each["ops_s"] for each in repeats])}
 
 
 def run(config: Config, progress: Progress) -> Json:

@@ -20,9 +20,9 @@ def run(setup: Setup, workload: Workload, progress: Progress) -> Json:
     noop, repeats = noop_rate(workload), []
     for number in range(setup.repeats):
         with started(setup, noop, f"Repeat {number + 1} of {setup.repeats}", progress) as trial:
-            found = trial.measure(replace(setup, seed=setup.seed + number), workload)
-            found |= {"check": trial.check(workload), "balance": balance(trial.running.ring)}
-            repeats.append(found)
+            repeat = trial.measure(replace(setup, seed=setup.seed + number), workload)
+            repeat |= {"check": trial.check(workload), "balance": balance(trial.running.ring)}
+            repeats.append(repeat)
     result = run_document(setup, workload, repeats, setup.describe())
     result["promise"] = trial.running.promise
     return goal.conclude(result) if setup.p99_s else result

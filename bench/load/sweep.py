@@ -25,14 +25,14 @@ def rates(low: float, high: float, steps: int) -> list[float]:
 
 def knee(steps: Sequence[Json]) -> float | None:
     """Return the highest rate up to which every step meets KNEE_RULE."""
-    found, limit = None, SLOWER * steps[0]["ops"]["all"]["response"]["p99_ms"]
+    knee_rate, limit = None, SLOWER * steps[0]["ops"]["all"]["response"]["p99_ms"]
     for step in steps:
         row = step["ops"]["all"]
         served = row["ops_s"] >= SERVED * row["due"] / step["seconds"]
         if not served or row["response"]["p99_ms"] > limit:
             break
-        found = step["offered_s"]
-    return found
+        knee_rate = step["offered_s"]
+    return knee_rate
 
 
 def run(setup: Setup, workload: Workload, loads: list[float], progress: Progress) -> Json:
@@ -42,12 +42,12 @@ def run(setup: Setup, workload: Workload, loads: list[float], progress: Progress
             for i, rate in enumerate(loads)
         ]
         check = trial.check(workload)
-    if (found := knee(steps)) is None:
+    if (knee_rate := knee(steps)) is None:
         text = "The ring did not sustain the lowest rate. Use a lower --from."
-    elif found == loads[-1]:
-        text = f"The ring sustained the highest rate, {found:,.0f} ops/s. Use a higher --to."
+    elif knee_rate == loads[-1]:
+        text = f"The ring sustained the highest rate, {knee_rate:,.0f} ops/s. Use a higher --to."
     else:
-        text = f"The knee is at {found:,.0f} ops/s: {KNEE_RULE}."
+        text = f"The knee is at {knee_rate:,.0f} ops/s: {KNEE_RULE}."
     return document(
         "sweep",
         setup,
@@ -55,12 +55,14 @@ def run(setup: Setup, workload: Workload, loads: list[float], progress: Progress
         about=replace(setup, repeats=len(steps)).describe(f"{loads[0]:,.0f} to {loads[-1]:,.0f}"),
         workload=workload.to_json(),
         steps=steps,
-        knee_s=found,
+        knee_s=knee_rate,
         knee=text,
         knee_rule=KNEE_RULE,
         check=check,
         good=check["good"],
-        valid=all(step["harness"]["valid"] for step in steps if step["offered_s"] <= (found or 0)),
+        valid=all(
+            step["harness"]["valid"] for step in steps if step["offered_s"] <= (knee_rate or 0)
+        ),
     )
 
 

@@ -166,11 +166,11 @@ def sides(nodes: int) -> Iterator[Sides]:
 def run(config: Config, progress: Progress) -> Json:
     """Medians over the rounds, and the medians of the ratios within each round."""
     seen = []
-    with sides(config.nodes) as found:
+    with sides(config.nodes) as measurements:
         for number in range(config.rounds):
             progress("Measuring", number / config.rounds)
-            seen.append({name: side(config.seconds) for name, side in found.items()})
-    middle = {name: round(median(each[name] for each in seen), 1) for name in found}
+            seen.append({name: side(config.seconds) for name, side in measurements.items()})
+    middle = {name: round(median(each[name] for each in seen), 1) for name in measurements}
     one = median(each["one_client_us"] / each["one_bare_us"] for each in seen)
     many = median(each["many_client_s"] / each["many_bare_s"] for each in seen)
     middle |= {"one_ratio": round(one, 2), "many_ratio": round(many, 2), **vars(config)}

@@ -69,8 +69,8 @@ def run(config: Config, progress: Progress) -> Json:
         ratio = round(row["best_us"] / unit, 4)
         change = round(ratio / before[name], 3) if name in before else None
         rows.append({"name": name, **row, "ratio": ratio, "change": change})
-    found = {"seconds": config.seconds, "yardstick_us": unit, "pieces": rows}
-    result = document("micro", config, about=f"{REPEATS} timings per component", **found)
+    timings = {"seconds": config.seconds, "yardstick_us": unit, "pieces": rows}
+    result = document("micro", config, about=f"{REPEATS} timings per component", **timings)
     if config.save:
         save(result)
     return result
@@ -78,8 +78,8 @@ def run(config: Config, progress: Progress) -> Json:
 
 def baseline() -> dict[str, float]:
     """Return each component's saved cost, relative to the yardstick."""
-    found: dict[str, float] = json.loads(BASELINE.read_text("utf-8"))["ratios"]
-    return found
+    ratios: dict[str, float] = json.loads(BASELINE.read_text("utf-8"))["ratios"]
+    return ratios
 
 
 def save(result: Json) -> None:
@@ -248,7 +248,7 @@ def _commit_pieces() -> list[Piece]:
 
 
 def _step_pieces() -> list[Piece]:
-    found: list[Piece] = []
+    cases: list[Piece] = []
     for batch in (1, BATCH):
         fresh, again = Trio(), Trio()
         again.put(batch, same=True)
@@ -258,8 +258,8 @@ def _step_pieces() -> list[Piece]:
             "get, R=2 of 3 nodes": partial(again.get, batch),
             "get, asked of 2 owners": partial(again.get_direct, batch),
         }
-        found += [(f"step: {name}, {batch} at once", batch, call) for name, call in calls.items()]
-    return found
+        cases += [(f"step: {name}, {batch} at once", batch, call) for name, call in calls.items()]
+    return cases
 
 
 def _key(number: int) -> bytes:
@@ -322,7 +322,7 @@ class Trio:
             if len(self._answers) == len(messages) and not any(self._inboxes.values()):
                 break
         answers, self._answers = self._answers, []
-        assert all(isinstance(found, answer) for found in answers), answers[:1]
+        assert all(isinstance(reply, answer) for reply in answers), answers[:1]
         return answers
 
     def put(self, batch: int, same: bool) -> None:

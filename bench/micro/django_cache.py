@@ -74,9 +74,9 @@ def measure(name: str, value: str) -> tuple[list[float], list[float]]:
         sets.append(time.perf_counter() - start)
     for key in KEYS:
         start = time.perf_counter()
-        found = cache.get(key)
+        cached = cache.get(key)
         gets.append(time.perf_counter() - start)
-        if found != value:
+        if cached != value:
             raise SystemExit(f"{name} returned a wrong value for {key}")
     return gets, sets
 

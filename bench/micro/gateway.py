@@ -115,7 +115,7 @@ def measure(rounds: int, seconds: float, connections: int) -> dict[str, list[Sam
     with dynamo.local(nodes=3) as ring, ring.client(timeout=10, codec="json") as kv:
         kv.put_many(dict.fromkeys(map(str, range(KEYS)), VALUE), raise_on_error=True)
         lists = Path(f"/proc/{os.getpid()}/task").glob("*/children")
-        nodes = [int(pid) for found in lists for pid in found.read_text().split()]
+        nodes = [int(pid) for path in lists for pid in path.read_text().split()]
         command = ["gateway", "--url", ring.url, "--port", "0", "--timeout", "10"]
         with (
             server("-m", "bench.micro.gateway", "--serve-empty") as empty,
@@ -132,7 +132,7 @@ def measure(rounds: int, seconds: float, connections: int) -> dict[str, list[Sam
                     rate = count / (time.monotonic() - began)
                     used = cpu_s(pid) - own, cpu_s(*nodes) - others
                     samples[name].append(Sample(rate, *(1e6 * s / count for s in used)))
-    return {name: found[1:] for name, found in samples.items()}
+    return {name: repeats[1:] for name, repeats in samples.items()}
 
 
 def main() -> None:
@@ -149,9 +149,9 @@ def main() -> None:
         parser.error("--seconds must be above 0 and at most 600")
     samples = measure(options.rounds, options.seconds, options.connections)
     print(f"{'':18}{'requests/s':>12}{'of empty (range)':>20}{'server CPU':>13}{'node CPU':>13}")
-    for name, found in samples.items():
-        rate, server_us, nodes_us = map(median, zip(*found, strict=True))
-        shares = [a.rate / b.rate for a, b in zip(found, samples["empty route"], strict=True)]
+    for name, repeats in samples.items():
+        rate, server_us, nodes_us = map(median, zip(*repeats, strict=True))
+        shares = [a.rate / b.rate for a, b in zip(repeats, samples["empty route"], strict=True)]
         share = f"{median(shares):.0%} ({min(shares):.0%}-{max(shares):.0%})"
         print(f"{name:18}{rate:12,.0f}{share:>20}{server_us:10,.0f} us{nodes_us:10,.0f} us")
 

@@ -44,9 +44,9 @@ def compare(clients: dict[str, dynamo.Client], rows: int, rounds: int) -> None:
     for _ in range(rounds):
         for label, name in rng.sample(list(samples), len(samples)):
             at, began = rng.randrange(rows - PAGE), time.perf_counter()
-            found = CALLS[name](views[label], at)
+            keys = CALLS[name](views[label], at)
             samples[label, name].append(1000 * (time.perf_counter() - began))
-            assert sorted(found) == list(range(at, at + PAGE)), name
+            assert sorted(keys) == list(range(at, at + PAGE)), name
     for label in views:
         ms = {name: median(samples[label, name]) for name in CALLS}
         results = (f"{name} {ms[name]:.2f} ms ({ms[name] / ms['get_many']:.2f}x)" for name in ms)

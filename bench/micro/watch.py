@@ -29,7 +29,7 @@ PUT_KEYS = 500
 def children() -> set[str]:
     """The ids of this process's children, which are the nodes."""
     lists = Path(f"/proc/{os.getpid()}/task").glob("*/children")
-    return {pid for found in lists for pid in found.read_text().split()}
+    return {pid for path in lists for pid in path.read_text().split()}
 
 
 def cpu_s(pids: set[str]) -> float:

@@ -67,8 +67,8 @@ class Etcd:
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
-        found = ports(2 * MEMBERS)
-        clients, peers = found[:MEMBERS], found[MEMBERS:]
+        all_ports = ports(2 * MEMBERS)
+        clients, peers = all_ports[:MEMBERS], all_ports[MEMBERS:]
         cluster = ",".join(f"m{i}=http://{HOST}:{port}" for i, port in enumerate(peers))
         with servers("etcd") as group:
             for i, (client, peer) in enumerate(zip(clients, peers, strict=True)):

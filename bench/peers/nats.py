@@ -39,8 +39,8 @@ class Nats:
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
-        found = ports(2 * SERVERS)
-        clients, peers = found[:SERVERS], found[SERVERS:]
+        all_ports = ports(2 * SERVERS)
+        clients, peers = all_ports[:SERVERS], all_ports[SERVERS:]
         routes = ", ".join(f"nats-route://{HOST}:{port}" for port in peers)
         with servers("nats") as group:
             for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
@@ -80,8 +80,8 @@ async def _create(urls: list[str]) -> int:
                 await jetstream.create_key_value(
                     bucket=BUCKET, replicas=SERVERS, history=1, direct=True
                 )
-                found: Any = await jetstream.stream_info(STREAM)
-                return int(found.cluster.leader.removeprefix("s"))
+                info: Any = await jetstream.stream_info(STREAM)
+                return int(info.cluster.leader.removeprefix("s"))
             except Exception:
                 if asyncio.get_running_loop().time() > deadline:
                     raise

@@ -29,9 +29,9 @@ class Redis:
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
-        found = ports(1 + REPLICAS)
+        all_ports = ports(1 + REPLICAS)
         with servers("redis") as group:
-            for number, port in enumerate(found):
+            for number, port in enumerate(all_ports):
                 folder = group.folder / f"r{number}"
                 folder.mkdir()
                 command = [binary("redis-server"), "--port", str(port), "--bind", HOST]
@@ -40,14 +40,14 @@ class Redis:
                 command += ["--appendfsync", SYNCS[durability]]
                 command += ["--repl-diskless-sync-delay", "0"]
                 if number:
-                    command += ["--replicaof", HOST, str(found[0])]
+                    command += ["--replicaof", HOST, str(all_ports[0])]
                 group.launch(f"r{number}", command)
-            group.await_true("redis with two replicas", lambda: _replicated(found[0]))
+            group.await_true("redis with two replicas", lambda: _replicated(all_ports[0]))
             spec = RedisDriver.spec(
-                port=found[0], read_port=found[0], timeout_s=options["timeout_s"]
+                port=all_ports[0], read_port=all_ports[0], timeout_s=options["timeout_s"]
             )
             promise = PROMISE.format(DURABILITY[durability])
-            yield Running(spec, promise, {"read_port": found[1]}, group.pids)
+            yield Running(spec, promise, {"read_port": all_ports[1]}, group.pids)
 
 
 def _replicated(port: int) -> bool:

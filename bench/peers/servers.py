@@ -43,13 +43,15 @@ def absent(binaries: Sequence[tuple[str, str]], packages: Sequence[tuple[str, st
 
 def versions() -> dict[str, str]:
     """Return the versions of the installed servers and client libraries."""
-    found = {}
+    installed = {}
     for name in ("etcd", "redis-server", "nats-server"):
         if path := binary(name):
-            said = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=10)
-            found[name] = said.stdout.partition("\n")[0].strip()[:80]
+            process = subprocess.run(
+                [path, "--version"], capture_output=True, text=True, timeout=10
+            )
+            installed[name] = process.stdout.partition("\n")[0].strip()[:80]
     clients = document.versions("grpcio", "hiredis", "nats-py", "lmdb")
-    return found | {f"python {name}": v for name, v in clients.items() if v != "missing"}
+    return installed | {f"python {name}": v for name, v in clients.items() if v != "missing"}
 
 
 class Servers:

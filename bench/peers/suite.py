@@ -100,8 +100,8 @@ def run(config: Config, progress: Progress) -> Json:
                         w for w in loads if trial.running.any_replica or not w.any_replica
                     ):
                         for i, count in enumerate((1,) if name in EMBEDDED else config.in_flight):
-                            found = trial.measure(setup.closed(count), workload, load=i == 0)
-                            runs[workload.name, count][entrant].append(found)
+                            measured = trial.measure(setup.closed(count), workload, load=i == 0)
+                            runs[workload.name, count][entrant].append(measured)
                     checks[label].append(trial.check(loads[0], CHECKED_KEYS))
                 stores[label] = {"name": name, "label": label, "promise": trial.running.promise}
             except PeerFailed as error:

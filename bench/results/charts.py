@@ -15,19 +15,19 @@ from dynamo.bench.results.summary import Json, failed_of
 def of_results(results: list[Json]) -> list[list[Picture]]:
     """Return each result's plots. The staleness of all runs is plotted with the first of them."""
     single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage)}
-    found, runs = [], []
+    pictures, runs = [], []
     for result in results:
         if (kind := result["bench"]) == "run" and "workload" in result:
-            found.append(plots.of_run(result))
+            pictures.append(plots.of_run(result))
             if any(sum(each["staleness"]["reads"]) for each in result["repeats"]):
                 runs.append(result)
         elif kind == "peers" and result["cells"]:
-            found.append(peers(result))
+            pictures.append(peers(result))
         else:
-            found.append([single[kind](result)] if kind in single else [])
+            pictures.append([single[kind](result)] if kind in single else [])
     if runs:
-        found[results.index(runs[0])].append(plots.staleness(runs))
-    return found
+        pictures[results.index(runs[0])].append(plots.staleness(runs))
+    return pictures
 
 
 def sweep(result: Json) -> Picture:

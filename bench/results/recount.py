@@ -69,13 +69,13 @@ class Line:
         for column, text in self.cells.items():
             name = column.removesuffix(" ms")
             if name in counted:
-                printed, found = _number(text), counted[name]
-                off = max(0.0, abs(printed - found) - STEP_MS * (name in times))
-                yield off / (found or 1.0), name, printed, found
+                printed, recomputed = _number(text), counted[name]
+                off = max(0.0, abs(printed - recomputed) - STEP_MS * (name in times))
+                yield off / (recomputed or 1.0), name, printed, recomputed
         if self.rate:
-            due, found = self.rate * self.seconds * len(self.repeats), counted["ops"]
-            off = max(0.0, abs(due - found) - ARRIVALS_OFF_MAX * math.sqrt(due)) / due
-            yield off, "ops implied by the rate", due, found
+            due, recomputed = self.rate * self.seconds * len(self.repeats), counted["ops"]
+            off = max(0.0, abs(due - recomputed) - ARRIVALS_OFF_MAX * math.sqrt(due)) / due
+            yield off, "ops implied by the rate", due, recomputed
 
 
 def _percentile(times: list[float], percent: float) -> float:

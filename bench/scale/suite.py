@@ -56,8 +56,8 @@ def _measure(config: Config, nodes: int, keys: int, progress: Progress) -> Json:
         bulk.start_all(ring)
         bulk.await_trees(ring)
         progress(f"{label}: Measuring", 0.6)
-        found = run_interruptible(_throughput(ring, config, keys))
-        found |= {"nodes": nodes, "keys": keys, "memory_mb": max(memory_mb(pids_of(ring)))}
+        measured = run_interruptible(_throughput(ring, config, keys))
+        measured |= {"nodes": nodes, "keys": keys, "memory_mb": max(memory_mb(pids_of(ring)))}
         progress(f"{label}: Restarting a node", 0.9)
         # The crash comes first, while the write-ahead log still holds the puts.
         for name, halt in (("crash_restart_s", ring.kill), ("restart_s", ring.stop)):
@@ -65,8 +65,8 @@ def _measure(config: Config, nodes: int, keys: int, progress: Progress) -> Json:
             halt(node)
             began = time.monotonic()
             ring.start(node)
-            found[name] = round(time.monotonic() - began, 2)
-    return found
+            measured[name] = round(time.monotonic() - began, 2)
+    return measured
 
 
 async def _throughput(ring: Ring, config: Config, keys: int) -> Json:

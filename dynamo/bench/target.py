@@ -61,13 +61,13 @@ class Benchmark:
                 step = replace(step, seconds=seconds, warm_up_s=PROBE_WARM_UP_S, log="")
             start, verb = pool.start(step), "Trying" if is_probe else "Measuring"
             pool.wait(start + step.seconds, f"{verb} {rate:,.7g} ops/s")
-            found = summarize(pool, start, step, detailed=bool(step.log))
-            verdict, _ = goal.judge([found], step.p99_s)
-            steps.append(found | {"verdict": verdict})
+            summary = summarize(pool, start, step, detailed=bool(step.log))
+            verdict, _ = goal.judge([summary], step.p99_s)
+            steps.append(summary | {"verdict": verdict})
             if verdict == goal.PASS:
                 return True
             # One stall must not cap the whole search, so the first miss gets a second try.
-            total, first = found["ops"]["all"], all(s["verdict"] == goal.PASS for s in steps[:-1])
+            total, first = summary["ops"]["all"], all(s["verdict"] == goal.PASS for s in steps[:-1])
             retry = is_probe and first and total["missed"] < STALL_SHARE * total["due"]
             return retry and passes(rate, True)
 
@@ -89,15 +89,15 @@ class Benchmark:
     def _check(self, progress: Progress) -> Findings:
         arguments = self._quorum, self._workload, self._history, progress, CHECKED_KEYS
         try:
-            found = check(*arguments)
-            if found.lost and not found.phantoms:  # the writes may still be in hints
+            findings = check(*arguments)
+            if findings.lost and not findings.phantoms:  # the writes may still be in hints
                 progress("Waiting for replicas to converge", 0.0)
                 with dynamo.connect(self._spec["url"], key=self._spec["key"]) as kv:
                     kv.wait_converged(CONVERGE_S, self.bucket)
-                found = check(*arguments)
+                findings = check(*arguments)
         except dynamo.DynamoError as error:
             return Findings(note=f"Some writes could not be read back: {error}")
-        return found
+        return findings
 
     def clean_up(self, progress: Progress) -> str:
         """Delete the keys that were written. Return why some may remain, or "".

@@ -165,10 +165,10 @@ def _workload(name: str, keys: int | None, size: str | None) -> Workload:
         return workload.changed(keys, None)
     if workload.adds:
         raise ValueError(f"--size does not apply to workload {name}, which builds its own values")
-    found = re.fullmatch(rf"{_SIZE}(?:(?:-|\.\.){_SIZE})?", size.lower())
-    if not found or (found[3] and not int(found[3])):
+    match = re.fullmatch(rf"{_SIZE}(?:(?:-|\.\.){_SIZE})?", size.lower())
+    if not match or (match[3] and not int(match[3])):
         raise ValueError(f"--size {size!r} is not a size or a range, such as 8, 4k or 100-2k")
-    return workload.changed(keys, *(int(found[i] or 0) * _UNITS[found[i + 1]] for i in (1, 3)))
+    return workload.changed(keys, *(int(match[i] or 0) * _UNITS[match[i + 1]] for i in (1, 3)))
 
 
 def _on_temporary_ring(shell: Shell, workload: Workload, settings: Settings) -> Json:

@@ -123,8 +123,8 @@ class Table:
         types = {name: others for name in self.columns if others != "auto" or name not in keys}
         for wanted, kind in asked.items():
             if (name := find_field(self.columns, wanted)) is None:
-                found = ", ".join(self.columns)[:300]
-                raise DataFileError(f"--types names {wanted!r}, but the columns are: {found}")
+                available = ", ".join(self.columns)[:300]
+                raise DataFileError(f"--types names {wanted!r}, but the columns are: {available}")
             types[name] = kind
         return {name: kind for name, kind in types.items() if kind != "text"}
 

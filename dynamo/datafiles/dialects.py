@@ -68,8 +68,8 @@ def from_mongo(value: Any) -> Any:
 
 def from_mongo_cell(cell: Any) -> Any:
     """Convert a cell from `mongoexport --type=csv`, so that an ObjectId reads as in JSON."""
-    found = _OBJECT_ID.fullmatch(cell) if type(cell) is str else None
-    return found[1] if found else from_mongo(cell)
+    match = _OBJECT_ID.fullmatch(cell) if type(cell) is str else None
+    return match[1] if match else from_mongo(cell)
 
 
 def _mongo_date(value: Any) -> object:

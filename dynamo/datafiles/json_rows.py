@@ -54,8 +54,8 @@ def _advice(text: str, error: str) -> str:
     cause = error.removeprefix("JSON is malformed: ")
     if text.startswith(("//", "/*", "#", "```")):
         return f"{cause}: remove comments and code fences"
-    if found := re.search(r"\(byte (\d+)\)", cause):
-        rest = text.encode(errors="replace")[int(found[1]) :]
+    if match := re.search(r"\(byte (\d+)\)", cause):
+        rest = text.encode(errors="replace")[int(match[1]) :]
         if re.match(rb"[+-]?(NaN|Infinity)", rest):
             return f"{cause}: JSON has no NaN or Infinity, so write null or text instead"
     return cause
@@ -87,10 +87,10 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
 
     Returns the text and the length that it may have.
     """
-    found = _EXPORTED.match(text)
-    if found is None:
+    match = _EXPORTED.match(text)
+    if match is None:
         return text, limit
-    start = found.end()  # of the sibling that may be incomplete
+    start = match.end()  # of the sibling that may be incomplete
     allowed = limit
     for _ in range(SIBLINGS_MAX):
         if _is_cut(text[start : start + CHUNK]) and _is_cut(text[start:]):
@@ -216,12 +216,12 @@ class Document:
 
     def _peek(self) -> str:
         """Skip white space and return the next character, or "" at the end of the file."""
-        while not (found := _TOKEN.search(self._text, self._at)):
+        while not (match := _TOKEN.search(self._text, self._at)):
             self._advance(len(self._text))
             if not self._fill():
                 return ""
-        self._advance(found.start())
-        return found[0]
+        self._advance(match.start())
+        return match[0]
 
     def _advance(self, to: int) -> None:
         self._line += self._text.count(self._newline, self._at, to)

@@ -59,5 +59,5 @@ def find_field(names: Collection[str], wanted: str) -> str | None:
     """Return `wanted` as `names` spells it, ignoring case if that leaves exactly one match."""
     if wanted in names:
         return wanted
-    found = [name for name in names if name.strip().casefold() == wanted.strip().casefold()]
-    return found[0] if len(found) == 1 else None
+    matches = [name for name in names if name.strip().casefold() == wanted.strip().casefold()]
+    return matches[0] if len(matches) == 1 else None

@@ -28,11 +28,11 @@ class Cache:
     def get(self, key: str, make: Callable[[], T]) -> T:
         """Return the cached value. On a miss, call `make` and cache its result."""
         try:
-            found = self._cached.get(key)
+            cached = self._cached.get(key)
         except dynamo.DynamoError:
-            found = None
-        if found is not None:
-            value: T = found[0]
+            cached = None
+        if cached is not None:
+            value: T = cached[0]
             return value
         value = make()
         with suppress(dynamo.DynamoError):  # the next miss retries

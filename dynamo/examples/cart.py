@@ -35,10 +35,10 @@ class Cart:
 
     def items(self) -> dict[str, int]:
         """Return the quantity of each item."""
-        found: Counter[str] = Counter()
+        quantities: Counter[str] = Counter()
         for _, item, count in self._lines.value:
-            found[item] += count
-        return dict(sorted(found.items()))
+            quantities[item] += count
+        return dict(sorted(quantities.items()))
 
 
 def main(ring: Any) -> None:

@@ -50,8 +50,8 @@ def make(kv: dynamo.Bucket[Any]) -> Flask:
 
     @app.get("/<customer>/cart")
     def cart(customer: str) -> list[str]:
-        found: list[str] = carts.get(customer, [])
-        return found
+        items: list[str] = carts.get(customer, [])
+        return items
 
     return app
 

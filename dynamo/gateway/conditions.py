@@ -45,11 +45,11 @@ def _tags(name: str, header: str | None) -> tuple[str, ...] | None:
         return (ANY,)
     tags = []
     for item in _ITEM.findall(header) or [""]:
-        found = _TAG.fullmatch(item.strip())
-        if found is None:
+        tag = _TAG.fullmatch(item.strip())
+        if tag is None:
             message = f"{name} must be * or a list of ETag values, not {header!r:.60}"
             raise HttpError(400, message, error="InvalidHeader")
-        tags.append(f'{found[1] or ""}"{found[2] or found[3] or ""}"')
+        tags.append(f'{tag[1] or ""}"{tag[2] or tag[3] or ""}"')
     return tuple(tags)
 
 

@@ -25,9 +25,9 @@ async def get_set(call: Call) -> Response:
 def _value(entry: Entry[bytes], kind: int, value: object) -> Response:
     """Respond with a CRDT's value, or with `value` if the key has none."""
     for payload in entry.siblings:  # the client has merged those of the same type
-        found = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
-        if found != kind:
-            held = cv.NAMES.get(found, "plain value")
+        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        if stored_kind != kind:
+            held = cv.NAMES.get(stored_kind, "plain value")
             raise WrongType(f"{entry.key!r} holds a {held}, not a {cv.NAMES[kind]}")
         value = values.CODER.decode(entry.key, payload)
     return json_response({"value": value_json(value)})

@@ -131,14 +131,14 @@ def invalid(message: str) -> HttpError:
 
 def split_query(query: bytes) -> dict[str, bytes]:
     """Decode a query string once. Values stay bytes, because a key need not be UTF-8."""
-    found: dict[str, bytes] = {}
+    parameters: dict[str, bytes] = {}
     for pair in filter(None, query.replace(b"+", b" ").split(b"&")):
         raw, _, value = pair.partition(b"=")
         name = unquote_to_bytes(raw).decode(errors="replace")
-        if name in found:
+        if name in parameters:
             raise invalid(f"the parameter {name!r:.40} is given twice")
-        found[name] = unquote_to_bytes(value)
-    return found
+        parameters[name] = unquote_to_bytes(value)
+    return parameters
 
 
 def parse_query(query: dict[str, bytes], allowed: Collection[str]) -> dict[str, Any]:

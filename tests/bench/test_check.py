@@ -41,9 +41,9 @@ def test_a_value_names_its_write_and_any_damage_shows() -> None:
     assert len(value) == 100
     assert identify(load("a"), 17, value) == (2, 345)
     damaged = value[:50] + b"?" + value[51:]
-    for key, found in ((18, value), (17, damaged), (17, b"hello"), (17, value[:-1]), (17, None)):
+    for key, returned in ((18, value), (17, damaged), (17, b"hello"), (17, value[:-1]), (17, None)):
         with pytest.raises(Corrupt, match=f"key {key} holds"):
-            identify(load("a"), key, found)
+            identify(load("a"), key, returned)
 
 
 @pytest.mark.parametrize("size", [16, 100, 5_000])
@@ -158,15 +158,15 @@ def test_a_writer_has_seen_its_own_last_write() -> None:
 
 
 def test_unread_siblings_may_remain() -> None:
-    def told(reads: bool) -> verify.Findings:
+    def findings_with(reads: bool) -> verify.Findings:
         history = Scripted()
         if reads:
             history.read(0, 0.1, 0.2)
         old, others = history.write(0, 1, 2), history.write(1, 1, 2)
         return history.verdict(old, others, history.write(0, 3, 4))
 
-    assert told(reads=False).good
-    assert len(told(reads=True).false_siblings) == 1
+    assert findings_with(reads=False).good
+    assert len(findings_with(reads=True).false_siblings) == 1
 
 
 def test_a_false_sibling_in_a_read_during_the_run_is_found_too() -> None:
@@ -234,12 +234,12 @@ def test_a_read_is_stale_if_it_misses_the_newest_write_acknowledged_before_it_be
     history.read(1, 4.015, 4.1, old)
     history.read(1, 4.015, 4.1)
     history.read(1, 3.5, 3.6, old)  # the new one was not acknowledged yet
-    found = staleness(history, [(1, i) for i in range(len(history.reads[1]))])
-    by_age = dict(zip([0, *found["ages_ms"]], zip(found["reads"], found["stale"], strict=True),
+    counts = staleness(history, [(1, i) for i in range(len(history.reads[1]))])
+    by_age = dict(zip([0, *counts["ages_ms"]], zip(counts["reads"], counts["stale"], strict=True),
                       strict=True))  # fmt: skip
     assert by_age[10] == (3, 2)
     assert by_age[1_000] == (1, 0)
-    assert found["share"] == 0.5
+    assert counts["share"] == 0.5
 
 
 def test_a_read_that_shows_a_concurrent_or_unsure_write_instead_is_fresh() -> None:

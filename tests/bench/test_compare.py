@@ -52,18 +52,18 @@ def verdict(seed: int, speed: float, pairs: int = 40) -> dict[str, Any]:
 
 
 def test_a_planted_slowdown_of_5_percent_is_found_under_drift_six_times_as_large() -> None:
-    found = [verdict(seed, 0.95) for seed in range(8)]
-    assert all("put ops_s" in each["worse"] or "cpu_us" in each["worse"] for each in found)
-    ratios = sorted(each["figures"][0]["ratio"] for each in found)
+    comparison = [verdict(seed, 0.95) for seed in range(8)]
+    assert all("put ops_s" in each["worse"] or "cpu_us" in each["worse"] for each in comparison)
+    ratios = sorted(each["figures"][0]["ratio"] for each in comparison)
     assert ratios[4] == pytest.approx(0.95, abs=0.012)
-    assert "B is worse" in found[0]["sentence"]
+    assert "B is worse" in comparison[0]["sentence"]
 
 
 def test_a_speedup_is_not_a_regression() -> None:
-    found = verdict(1, 1.1)
-    assert not found["worse"]
-    assert "better" in found["figures"][0]["verdict"]
-    assert "could hide" not in found["sentence"]
+    comparison = verdict(1, 1.1)
+    assert not comparison["worse"]
+    assert "better" in comparison["figures"][0]["verdict"]
+    assert "could hide" not in comparison["sentence"]
 
 
 def test_equal_sides_are_hardly_ever_called_different(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,10 +82,10 @@ def test_drift_looks_like_a_difference_without_alternation() -> None:
 
 def test_the_permutation_test_is_exact_for_few_pairs() -> None:
     # All eight pairs point one way: 2 of 2**8 arrangements are as extreme.
-    found = stats.paired([1.0] * 8, [1.1 + i / 100 for i in range(8)])
-    assert found["p"] == round(2 / 256, 5)
-    assert found["enough"]
-    assert found["real"]
+    comparison = stats.paired([1.0] * 8, [1.1 + i / 100 for i in range(8)])
+    assert comparison["p"] == round(2 / 256, 5)
+    assert comparison["enough"]
+    assert comparison["real"]
 
 
 def test_too_few_repeats_are_never_significant() -> None:

@@ -112,9 +112,9 @@ def test_every_workload_writes_only_expiring_keys_to_its_bucket(
         view = fake.bucket("own").group("thread0") if name == "e" else fake.bucket("own")
         return [await view.ttl(entry.key) async for entry in view.scan()]
 
-    found = asyncio.run(ttls())
-    assert len(found) == len(set(executor.writes.key))
-    assert all(found)
+    ttls_s = asyncio.run(ttls())
+    assert len(ttls_s) == len(set(executor.writes.key))
+    assert all(ttls_s)
 
 
 def test_a_key_shift_moves_the_hot_key() -> None:

@@ -19,11 +19,13 @@ pytestmark = pytest.mark.thorough
 
 def result(**changed: Any) -> dict[str, Any]:
     fate = {"ok": 9_999, "failed": 1, "slowest_ms": 900.0, "p50_ms": 3.0, "p99_ms": 8.0}
-    made = {
+    defaults = {
         "calm": fate, "dead": fate, "cut": fate, "heals_s": [0.3] * 98 + [29.0, 31.0],
         "back_equal_s": 1.2, "config": {**vars(outage.Config())},
     }  # fmt: skip
-    return made | {name: fate | value if name in made else value for name, value in changed.items()}
+    return defaults | {
+        name: fate | value if name in defaults else value for name, value in changed.items()
+    }
 
 
 def test_each_goal_has_a_verdict() -> None:
@@ -66,10 +68,10 @@ def test_a_short_run_on_real_nodes_meets_its_goals(tmp_path: Path) -> None:
     what = outage.Config(
         keys=300, rate=50.0, seconds=1.0, cuts=1, cut_s=0.5, timeout_s=5.0, log=str(tmp_path)
     )
-    found = outage.run(what, lambda text, share: None)
-    assert found["dead"]["ok"] > 0
-    assert len(found["heals_s"]) == 1
-    assert found["good"], outage.verdicts(found)
-    good, (_, lines, _) = recount.verify(found, tmp_path)
+    measured = outage.run(what, lambda text, share: None)
+    assert measured["dead"]["ok"] > 0
+    assert len(measured["heals_s"]) == 1
+    assert measured["good"], outage.verdicts(measured)
+    good, (_, lines, _) = recount.verify(measured, tmp_path)
     assert good, lines
     assert [line[0] for line in lines] == ["healthy", "one node down", "network partitions"]

@@ -52,11 +52,11 @@ def test_recovery_requires_lasting_throughput_and_latency(
 
 def result(**changed: Any) -> dict[str, Any]:
     load = {"ok": 1_900.0, "refused_p99_ms": 9.0}
-    made = {
+    defaults = {
         "load": load, "peak": 2_000.0, "dead": 0, "memory_mb": [50.0, 60.0],
         "normal_after_s": 1.0, "config": {"calm_s": 10.0},
     }  # fmt: skip
-    return made | changed
+    return defaults | changed
 
 
 def test_each_goal_has_a_verdict() -> None:
@@ -82,6 +82,6 @@ def test_a_result_from_before_there_were_nuisances_can_be_shown() -> None:
     times = dict.fromkeys(("p50_ms", "p99_ms", "refused_p50_ms", "refused_p99_ms"))
     load |= {"ok": 1_900.0} | times
     clients = {"retries": 0, "retries_spared": 0}
-    found = result(load=load, before=times, clients=clients, hints=0, about="")
-    shown = overload.report(document("overload", overload.Config()) | found).tables[0].rows
+    measured = result(load=load, before=times, clients=clients, hints=0, about="")
+    shown = overload.report(document("overload", overload.Config()) | measured).tables[0].rows
     assert "idle connections" not in [name for name, _, _ in shown]

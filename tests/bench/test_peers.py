@@ -66,13 +66,13 @@ def test_nats_responses_are_parsed_across_chunks() -> None:
         there = b"NATS/1.0\r\nNats-Subject: x\r\n\r\n"
         gone = b"NATS/1.0 404 Message Not Found\r\n\r\n"
         deleted = b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n"
-        said = b"INFO {}\r\nPING\r\n"
+        received = b"INFO {}\r\nPING\r\n"
         for number, head, value in ((2, deleted, b""), (0, there, b"1\r\nMSG"), (1, gone, b"")):
             sizes = b"%d %d" % (len(head), len(head) + len(value))
-            said += b"HMSG %s%d 1 %s\r\n" % (driver._inbox.encode(), number, sizes)
-            said += head + value + b"\r\n"
-        for at in range(0, len(said), piece):
-            driver._arrived(said[at : at + piece])
+            received += b"HMSG %s%d 1 %s\r\n" % (driver._inbox.encode(), number, sizes)
+            received += head + value + b"\r\n"
+        for at in range(0, len(received), piece):
+            driver._arrived(received[at : at + piece])
         return list(await asyncio.gather(*reads))
 
     for piece in (1, 7, 10_000):
@@ -82,7 +82,7 @@ def test_nats_responses_are_parsed_across_chunks() -> None:
 def test_writes_to_redis_share_a_wait_and_fail_without_a_replica() -> None:
     pytest.importorskip("hiredis", reason="needs the peers extra")
 
-    async def told(replicas: bytes) -> tuple[int, list[Any]]:
+    async def write_with(replicas: bytes) -> tuple[int, list[Any]]:
         pipe, sent = Pipe(True, 1.0), Sent()
         pipe.wire.connection_made(sent)  # type: ignore[arg-type]
         calls = [pipe.ask("SET", f"k{number}", b"v") for number in range(3)]
@@ -90,10 +90,10 @@ def test_writes_to_redis_share_a_wait_and_fail_without_a_replica() -> None:
         pipe._arrived(b"+OK\r\n-ERR no memory\r\n+OK\r\n:" + replicas + b"\r\n")
         return sent.data.count(b"WAIT"), await asyncio.gather(*calls, return_exceptions=True)
 
-    waits, answers = asyncio.run(told(b"1"))
+    waits, answers = asyncio.run(write_with(b"1"))
     assert (waits, answers[0], answers[2]) == (1, 1, 1)
     assert "no memory" in str(answers[1])
-    assert isinstance(asyncio.run(told(b"0"))[1][0], NotReplicated)
+    assert isinstance(asyncio.run(write_with(b"0"))[1][0], NotReplicated)
 
 
 @pytest.mark.net
@@ -166,7 +166,7 @@ def _tried(one: Any, any_replica: bool = False) -> list[list[bytes]]:
     async def calls() -> list[list[bytes]]:
         async with connected(running.spec | (running.any_replica if any_replica else {})) as driver:
             await driver.update("k", b"one")
-            found = []
+            values = []
             for write in (
                 lambda: driver.update("k", b"two"),
                 lambda: driver.modify("k", lambda values: values[0] + b"!"),
@@ -174,8 +174,8 @@ def _tried(one: Any, any_replica: bool = False) -> list[list[bytes]]:
             ):
                 await write()
                 await asyncio.sleep(0.2 * any_replica)  # replication lag
-                found.append(await driver.read("k"))
-            return found
+                values.append(await driver.read("k"))
+            return values
 
     with one.start(3, "fsync", {"timeout_s": 5.0}) as running:
         return asyncio.run(calls())

@@ -50,7 +50,7 @@ def test_cpu_time_and_child_processes_are_found() -> None:
 # --- The load, against a client made of a dict ------------------------------------------------
 
 
-class Shelf:
+class DictClient:
     """An asyncio client backed by a dict, which corrupts the key `rot`."""
 
     def __init__(self, rot: str = "") -> None:
@@ -67,7 +67,7 @@ class Shelf:
 
 
 def test_a_run_by_count_puts_and_gets_that_many_after_the_warm_up() -> None:
-    shelf = Shelf()
+    shelf = DictClient()
     result = asyncio.run(quick.puts_and_gets(shelf, SHORT))
     assert [result[op]["ops"] for op in ("put", "get")] == [50, 50]
     assert len(shelf.data) == quick.WARM_UP_OPS_MIN + 50
@@ -76,14 +76,14 @@ def test_a_run_by_count_puts_and_gets_that_many_after_the_warm_up() -> None:
 
 def test_a_run_by_time_ends_by_time() -> None:
     load = replace(SHORT, ops=None, seconds=0.1)
-    result = asyncio.run(quick.puts_and_gets(Shelf(), load))
+    result = asyncio.run(quick.puts_and_gets(DictClient(), load))
     assert result["put"]["ops"] > 8
     assert result["get"]["ops"] > 8
 
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_wrong_or_missing_value_ends_the_run(lost: bool) -> None:
-    shelf = Shelf(rot="bench-210")
+    shelf = DictClient(rot="bench-210")
 
     async def get(key: str) -> bytes | None:
         return None if lost and key == shelf.rot else shelf.data[key]

@@ -33,15 +33,15 @@ def test_response_counts_from_due_service_from_sent_and_warm_up_not_at_all() -> 
             ("read", "ok", 2.0, 2.0, 2.1),  # after it
         ]
     )
-    found = seen["ops"]
-    read = found["read"]
+    by_kind = seen["ops"]
+    read = by_kind["read"]
     assert (read["due"], read["ok"], read["ops_s"]) == (1, 1, 1.0)
     times = [read[name]["p50_ms"] for name in summary.TIMES]
     assert times == pytest.approx([300, 100, 200], rel=1e-3)
-    update = found["update"]
+    update = by_kind["update"]
     counts = [update[name] for name in ("due", "ok", "timeout", "refused", "unsent")]
     assert counts == [3, 0, 1, 1, 1]
-    assert found["all"]["due"] == 4
+    assert by_kind["all"]["due"] == 4
     series = seen["series"]["kinds"]
     assert sum(series["read"]["ok_s"]) * 0.25 == pytest.approx(1)
     assert sum(series["update"]["failed_s"]) * 0.25 == pytest.approx(3)
@@ -99,8 +99,8 @@ def result_of(parts: list[list[tuple[str, str, float, float, float]]], place: Pa
     repeats = []
     for rows in parts:
         seen = measurement(rows)
-        found = {"ops": seen["ops"], "series": seen["series"]}
-        repeats.append(found | {"log": oplog.write(place, [ops_of(rows)], 1.0)})
+        repeat = {"ops": seen["ops"], "series": seen["series"]}
+        repeats.append(repeat | {"log": oplog.write(place, [ops_of(rows)], 1.0)})
     config = {"seconds": 1.0, "timeout_s": TIMEOUT_S, "rate": 0.0}
     return {
         "bench": "run", "workload": {},

@@ -21,14 +21,14 @@ pytestmark = pytest.mark.thorough
 DRAWS = 40_000
 
 
-def surprise(made: Any, draws: int = DRAWS) -> float:
+def surprise(distribution: Any, draws: int = DRAWS) -> float:
     """Return chi squared against the exact distribution, in standard deviations."""
-    counts = Counter(made.next() for _ in range(draws))
+    counts = Counter(distribution.next() for _ in range(draws))
     assert min(counts) >= 0
-    assert max(counts) < made.count
+    assert max(counts) < distribution.count
     total, cells, rare_seen, rare_due = 0.0, 0, 0, 0.0
-    for key in range(made.count):
-        due = draws * made.share(key)
+    for key in range(distribution.count):
+        due = draws * distribution.share(key)
         if due < 10:
             rare_seen, rare_due = rare_seen + counts[key], rare_due + due
             continue
@@ -42,9 +42,9 @@ def surprise(made: Any, draws: int = DRAWS) -> float:
 @pytest.mark.parametrize("kind", CHOOSERS)
 @pytest.mark.parametrize("count", [1, 2, 3, 200])
 def test_draws_follow_the_closed_form(kind: str, count: int) -> None:
-    made = chooser(kind, random.Random(7), count, seed=3)
-    assert math.fsum(made.share(key) for key in range(count)) == pytest.approx(1)
-    assert abs(surprise(made)) < 4
+    distribution = chooser(kind, random.Random(7), count, seed=3)
+    assert math.fsum(distribution.share(key) for key in range(count)) == pytest.approx(1)
+    assert abs(surprise(distribution)) < 4
 
 
 @pytest.mark.parametrize("theta", [0.01, 0.5, 0.99, 1.0, 1.0 + 1e-9, 1.3, 3.0])
@@ -53,17 +53,17 @@ def test_zipf_is_exact_including_theta_near_one(theta: float) -> None:
 
 
 def test_zipf_stays_exact_after_growing() -> None:
-    made = Zipf(random.Random(5), 3, 0.99)
+    distribution = Zipf(random.Random(5), 3, 0.99)
     for count in (4, 50, 120):
-        made.next()
-        made.grow(count)
-    assert abs(surprise(made)) < 4
+        distribution.next()
+        distribution.grow(count)
+    assert abs(surprise(distribution)) < 4
 
 
 def test_a_wrong_exponent_would_be_noticed() -> None:
-    made = Zipf(random.Random(11), 100, 0.99)
-    made.share = Zipf(random.Random(11), 100, 0.95).share  # type: ignore[method-assign]
-    assert surprise(made) > 6
+    distribution = Zipf(random.Random(11), 100, 0.99)
+    distribution.share = Zipf(random.Random(11), 100, 0.95).share  # type: ignore[method-assign]
+    assert surprise(distribution) > 6
 
 
 def test_scrambling_is_a_permutation() -> None:
@@ -83,11 +83,11 @@ def test_processes_of_one_run_agree_on_the_hot_keys_and_other_runs_do_not() -> N
 
 
 def test_the_latest_key_is_the_hottest_also_after_an_insert() -> None:
-    made = Latest(random.Random(1), 10, 0.99)
-    assert max(range(10), key=made.share) == 9
-    made.grow(25)
-    assert max(range(25), key=made.share) == 24
-    assert Counter(made.next() for _ in range(2_000)).most_common(1)[0][0] == 24
+    distribution = Latest(random.Random(1), 10, 0.99)
+    assert max(range(10), key=distribution.share) == 9
+    distribution.grow(25)
+    assert max(range(25), key=distribution.share) == 24
+    assert Counter(distribution.next() for _ in range(2_000)).most_common(1)[0][0] == 24
 
 
 def test_the_same_seed_draws_the_same_keys() -> None:
@@ -131,10 +131,10 @@ def test_every_built_in_workload_loads() -> None:
         workloads.names()
     )
     for name in workloads.names():
-        found = workloads.load(name)
-        assert found.title
-        made = found.choose(random.Random(1), 1)
-        assert 0 <= made.next() < found.count
+        workload = workloads.load(name)
+        assert workload.title
+        distribution = workload.choose(random.Random(1), 1)
+        assert 0 <= distribution.next() < workload.count
 
 
 def test_built_in_mixes_match_ycsb() -> None:
@@ -205,11 +205,11 @@ def test_a_ycsb_file_is_read_and_unsupported_properties_are_named(
     tmp_path: Path, encoding: str
 ) -> None:
     (tmp_path / "workloade").write_text(PROPERTIES, encoding, newline="\r\n")
-    found = workloads.load(str(tmp_path / "workloade"))
-    assert dict(found.mix) == {"scan": 0.75, "insert": 0.25}
-    assert (found.count, found.value_bytes, found.scan_max) == (500, 1_000, 20)
-    assert found.chooser == "scrambled"
-    assert found.warnings[0].endswith(": operationcount (use --seconds), fieldlenght.")
+    workload = workloads.load(str(tmp_path / "workloade"))
+    assert dict(workload.mix) == {"scan": 0.75, "insert": 0.25}
+    assert (workload.count, workload.value_bytes, workload.scan_max) == (500, 1_000, 20)
+    assert workload.chooser == "scrambled"
+    assert workload.warnings[0].endswith(": operationcount (use --seconds), fieldlenght.")
 
 
 @pytest.mark.parametrize(
@@ -224,9 +224,9 @@ def test_an_unusable_ycsb_value_is_an_error(line: str) -> None:
 @pytest.mark.parametrize("text", ['{"id": "1", "city": "Köln"}\n', "id;city\r\n1;Köln\r\n"])
 def test_records_become_values_but_stay_out_of_results(tmp_path: Path, text: str) -> None:
     (tmp_path / "data").write_text(text, "utf-8")
-    found = workloads.with_records(workloads.load("a"), str(tmp_path / "data"))
-    assert generate(found, random.Random(1), 0, (0, 0)) == '{"id":"1","city":"Köln"}'.encode()
-    assert "city" not in str(found.to_json())
+    workload = workloads.with_records(workloads.load("a"), str(tmp_path / "data"))
+    assert generate(workload, random.Random(1), 0, (0, 0)) == '{"id":"1","city":"Köln"}'.encode()
+    assert "city" not in str(workload.to_json())
 
 
 @pytest.mark.parametrize(("text", "error"), [("", "no records"), ('{"a": 1}\n{"a"\n', "line 2")])

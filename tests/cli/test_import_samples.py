@@ -194,9 +194,9 @@ def test_a_record_that_starts_like_a_redis_dump_stays_a_record(kv, load):
 
 def test_pandas_numbers_can_be_typed(kv, sample):
     sample("pandas.csv", "--key id --types n=int,price=float,inf=float,ok=bool,at=datetime")
-    found = [(x["n"], x["price"], x["inf"], x["ok"]) for x in map(kv.get, ("007", "8", "9"))]
+    numbers = [(x["n"], x["price"], x["inf"], x["ok"]) for x in map(kv.get, ("007", "8", "9"))]
     expected = [(1, 1234.5, math.inf, True), (None, 1e-7, 1.0, False), (3, 1e16, 2.0, True)]
-    assert repr(found) == repr(expected)
+    assert repr(numbers) == repr(expected)
 
 
 def test_a_libreoffice_sheet_is_read_and_its_rounded_key_is_reported(kv, sample):

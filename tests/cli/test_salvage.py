@@ -30,7 +30,7 @@ KEYS = 3_000
 PARTITIONS = 8
 
 
-class Told(NamedTuple):
+class SalvageOutput(NamedTuple):
     code: int
     lines: dict[str, dict[str, Any]]  # by key
     about: dict[str, Any]
@@ -67,13 +67,13 @@ def copy(ring: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(ring, tmp_path / "ring"))
 
 
-def salvage(capfdbinary: Any, *arguments: object) -> Told:
+def salvage(capfdbinary: Any, *arguments: object) -> SalvageOutput:
     capfdbinary.readouterr()
     code = main(["salvage", *map(str, arguments), "--json"])
     out, err = capfdbinary.readouterr()
     lines = [json.loads(line) for line in out.splitlines()]
     about = json.loads((out if "--into" in arguments else err).splitlines()[-1])
-    return Told(code, {line["key"]: line for line in lines if "context" in line}, about)
+    return SalvageOutput(code, {line["key"]: line for line in lines if "context" in line}, about)
 
 
 def exported(path: Path) -> dict[str, dict[str, Any]]:
@@ -92,7 +92,7 @@ def tables(data: Path) -> list[Path]:
     return sorted(data.glob("*.sst"), key=lambda table: table.stat().st_size)
 
 
-def blot(file: Path, at: int, size: int = 512) -> None:
+def corrupt(file: Path, at: int, size: int = 512) -> None:
     with file.open("r+b") as handle:
         handle.seek(at)
         handle.write(bytes(size))
@@ -114,7 +114,7 @@ def test_output_matches_an_export(ring: Path, capfdbinary: Any, which: str) -> N
 def test_corrupt_block_loses_only_its_rows_and_other_replicas_have_them(
     copy: Path, capfdbinary: Any
 ) -> None:
-    blot(tables(copy / "n1/data")[-1], 100_000)
+    corrupt(tables(copy / "n1/data")[-1], 100_000)
     before = everything(copy)
     alone = salvage(capfdbinary, copy / "n1")
     assert alone.code == exits.UNHEALTHY
@@ -141,7 +141,7 @@ def test_reads_a_store_that_cannot_be_opened(copy: Path, capfdbinary: Any, harm:
     data = copy / "n1/data"
     if harm == "manifest":
         for manifest in data.glob("MANIFEST*"):
-            blot(manifest, 0, manifest.stat().st_size)
+            corrupt(manifest, 0, manifest.stat().st_size)
     elif harm == "current":
         (data / "CURRENT").unlink()
     elif harm == "log":
@@ -151,8 +151,8 @@ def test_reads_a_store_that_cannot_be_opened(copy: Path, capfdbinary: Any, harm:
         table = tables(data)[-1]
         os.truncate(table, table.stat().st_size * 9 // 10)
     before = everything(copy)
-    found = salvage(capfdbinary, data)
-    assert len(found.lines) > KEYS * (0.85 if harm == "end" else 0.999)
+    output = salvage(capfdbinary, data)
+    assert len(output.lines) > KEYS * (0.85 if harm == "end" else 0.999)
     assert everything(copy) == before
 
 
@@ -176,12 +176,12 @@ def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any)
     opened = open_database(data, False).database
     del opened[b"\0" + skey("k3")]
     opened.close()
-    found = salvage(capfdbinary, data)
-    assert found.code == exits.UNHEALTHY
-    assert [x["key"] for x in found.about["damaged_keys"]] == ["k4"]
-    assert "k4" not in found.lines
+    output = salvage(capfdbinary, data)
+    assert output.code == exits.UNHEALTHY
+    assert [x["key"] for x in output.about["damaged_keys"]] == ["k4"]
+    assert "k4" not in output.lines
     written = exported(copy)
-    assert all(found.lines[key] == written[key] for key in ("k1", "k2", "k3"))
+    assert all(output.lines[key] == written[key] for key in ("k1", "k2", "k3"))
 
 
 def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary: Any) -> None:
@@ -191,8 +191,8 @@ def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary
     del opened[b"\0" + skey("k5")]
     opened[bytes([ASIDE]) + skey("k5")] = record
     opened.close()
-    found = salvage(capfdbinary, data)
-    assert ("k5" in found.lines, found.about["aside"], found.code) == (False, 1, exits.OK)
+    output = salvage(capfdbinary, data)
+    assert ("k5" in output.lines, output.about["aside"], output.code) == (False, 1, exits.OK)
     assert "k5" in salvage(capfdbinary, data, "--aside").lines
 
 
@@ -206,10 +206,10 @@ def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbina
     opened.flush()
     opened.close()
     newer = max(data.glob("*.sst"), key=lambda table: int(table.stem))
-    blot(newer, 20_000)
-    found = salvage(capfdbinary, data)
-    assert found.about["older"] > 0
-    assert len(found.lines) == KEYS + 4 - found.about["older"]
+    corrupt(newer, 20_000)
+    output = salvage(capfdbinary, data)
+    assert output.about["older"] > 0
+    assert len(output.lines) == KEYS + 4 - output.about["older"]
     assert len(salvage(capfdbinary, data, "--older").lines) == KEYS + 4
 
 
@@ -222,8 +222,8 @@ def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
         for name in ("n2", "n3", "n4", "n5"):
             ring.kill(name)
         ring.kill("n1")
-    found = salvage(capfdbinary, tmp_path / "ring/n1")
-    assert {f"kept{number}" for number in range(20)} <= set(found.lines)
+    output = salvage(capfdbinary, tmp_path / "ring/n1")
+    assert {f"kept{number}" for number in range(20)} <= set(output.lines)
 
 
 # --- rebuilding a data directory ------------------------------------------------------------------
@@ -231,12 +231,12 @@ def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
 
 def test_node_restarts_from_salvaged_data(copy: Path, capfdbinary: Any) -> None:
     node = copy / "n1"
-    blot(tables(node / "data")[-1], 100_000)
+    corrupt(tables(node / "data")[-1], 100_000)
     (node / "data").rename(node / "old")
     before = everything(node / "old")
-    found = salvage(capfdbinary, node / "old", "--into", node / "data")
-    assert found.code == exits.UNHEALTHY
-    assert KEYS - 60 < found.about["keys"] < KEYS + 10
+    output = salvage(capfdbinary, node / "old", "--into", node / "data")
+    assert output.code == exits.UNHEALTHY
+    assert KEYS - 60 < output.about["keys"] < KEYS + 10
     assert everything(node / "old") == before
     assert sorted(path.name for path in node.iterdir() if "salvage" in path.name) == []
     with dynamo.local(nodes=3, path=copy, partitions=PARTITIONS) as ring:

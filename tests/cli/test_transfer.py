@@ -76,44 +76,44 @@ def payload(value: Any) -> bytes:
     return Coder().encode("", value)
 
 
-def through(payloads: list[bytes], full: bytes = FULL) -> dict[str, Any]:
+def round_trip(payloads: list[bytes], full: bytes = FULL) -> dict[str, Any]:
     """Check that a line round-trips, and return it as parsed JSON."""
     line = line_of(full, payloads, b"context")
     record = record_of(line, b"default")
     assert record == (full, payloads, b"context", False, {})
     assert line.endswith(b"}\n")
     assert line.count(b"\n") == 1
-    said: dict[str, Any] = json.loads(line)
-    assert list(said) == ["bucket", "key", "siblings", "context"]
-    return said
+    fields: dict[str, Any] = json.loads(line)
+    assert list(fields) == ["bucket", "key", "siblings", "context"]
+    return fields
 
 
 @pytest.mark.parametrize("value", PLAIN)
 def test_json_values_are_exported_as_plain_json(value):
-    assert through([payload(value)])["siblings"] == [value]
+    assert round_trip([payload(value)])["siblings"] == [value]
 
 
 @pytest.mark.parametrize("value", ODD)
 def test_non_json_values_round_trip_byte_for_byte(value):
-    (sibling,) = through([payload(value)])["siblings"]
+    (sibling,) = round_trip([payload(value)])["siblings"]
     assert list(sibling) == ["b64" if type(value) is bytes else "raw"]
 
 
 @pytest.mark.parametrize("raw", FOREIGN)
 def test_payloads_that_this_version_cannot_read_pass_through(raw):
-    assert through([raw])["siblings"] == [{"raw": b64encode(raw).decode()}]
+    assert round_trip([raw])["siblings"] == [{"raw": b64encode(raw).decode()}]
 
 
 def test_other_codecs_keep_their_tag():
     for codec, value in (("raw", b"x"), ("utf8", "x"), ("json", {"a": 1})):
-        through([Coder(codec).encode("", value)])
+        round_trip([Coder(codec).encode("", value)])
 
 
 def test_sibling_order_and_binary_names_are_preserved():
-    said = through([payload(2), payload(1), payload(2)], full_key(b"\xfe", b"\xff\x00"))
-    assert said["siblings"] == [2, 1, 2]
-    assert said["bucket"] == {"b64": "/g=="}
-    assert said["key"] == {"b64": "/wA="}
+    fields = round_trip([payload(2), payload(1), payload(2)], full_key(b"\xfe", b"\xff\x00"))
+    assert fields["siblings"] == [2, 1, 2]
+    assert fields["bucket"] == {"b64": "/g=="}
+    assert fields["key"] == {"b64": "/wA="}
 
 
 values = st.recursive(
@@ -125,12 +125,12 @@ values = st.recursive(
 
 @given(st.lists(values, min_size=1, max_size=3), st.binary(min_size=1, max_size=9))
 def test_any_value_and_key_round_trip(siblings, key):
-    through([payload(value) for value in siblings], full_key(b"b", key))
+    round_trip([payload(value) for value in siblings], full_key(b"b", key))
 
 
 @given(st.binary(min_size=1))
 def test_any_payload_round_trips(raw):
-    through([raw])
+    round_trip([raw])
 
 
 def test_short_form_record():
@@ -186,24 +186,26 @@ def sim() -> Iterator[SimRing]:
         yield sim
 
 
-def load_of(kv: dynamo.Client) -> Importer:
+def importer_of(kv: dynamo.Client) -> Importer:
     return Importer(Raw(kv), b"default", lambda lines: None)
 
 
-def take(kv: dynamo.Client, *lines: bytes | dict[str, Any]) -> Importer:
-    load = load_of(kv)
+def import_lines(kv: dynamo.Client, *lines: bytes | dict[str, Any]) -> Importer:
+    importer = importer_of(kv)
     raw = [line if isinstance(line, bytes) else json.dumps(line).encode() for line in lines]
-    load.run(iter(enumerate(raw, 1)))
-    return load
+    importer.run(iter(enumerate(raw, 1)))
+    return importer
 
 
 def exported(
-    kv: dynamo.Client, match: bytes = b"", waits: Callable[[Exception], None] = lambda error: None
+    kv: dynamo.Client,
+    match: bytes = b"",
+    on_stall: Callable[[Exception], None] = lambda error: None,
 ) -> list[bytes]:
     """Return all exported lines, in order."""
     out = io.BytesIO()
     raw = Raw(kv)
-    export_keys(raw, raw.walk(match), out.write, ExportTotals(), lambda keys: None, waits)
+    export_keys(raw, raw.walk(match), out.write, ExportTotals(), lambda keys: None, on_stall)
     return out.getvalue().splitlines(keepends=True)
 
 
@@ -234,11 +236,11 @@ def test_an_export_holds_every_bucket_and_goes_into_another_cluster_unchanged(si
     with SimRing(nodes=3, seed=2) as other, other.client() as kv:
         for host in other.world.hosts.values():
             host.node.visibility.secret = b"another secret, of another ring."
-        load = take(kv, *lines)
-        assert load.same_cluster is False
-        assert load.outcomes == {"written": len(lines)}
+        importer = import_lines(kv, *lines)
+        assert importer.same_cluster is False
+        assert importer.outcomes == {"written": len(lines)}
         assert siblings_of(exported(kv)) == siblings_of(lines)
-        assert take(kv, *lines).outcomes == {"present": len(lines)}
+        assert import_lines(kv, *lines).outcomes == {"present": len(lines)}
         odd = kv.bucket("odd")
         assert [odd[f"v{i}"] for i in range(len(ODD)) if i != 5] == ODD[:5] + ODD[6:]
         assert math.isnan(odd["v5"])
@@ -261,12 +263,12 @@ def test_import_into_the_same_cluster_restores_values_and_keeps_newer_ones(sim):
         kv.put("cart", "milk", context=None)
         del kv["deleted"]
         kv["changed"] = "new"
-        load = take(kv, *lines)
-        assert load.same_cluster is True
+        importer = import_lines(kv, *lines)
+        assert importer.same_cluster is True
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
         assert kv["deleted"] == "old"
         assert sorted(kv.read("changed").siblings) == ["new", "old"]
-        assert load.outcomes == {"present": 1, "written": 2}
+        assert importer.outcomes == {"present": 1, "written": 2}
 
 
 def test_import_restores_all_siblings_covered_by_the_exported_context(sim):
@@ -282,13 +284,13 @@ def test_import_restores_all_siblings_covered_by_the_exported_context(sim):
         both = kv.read("cart").context
         kv.put("cart", "tea", context=both)
         kv.put("cart", "milk", context=seen)  # by a client that has read only the first tea
-        take(kv, *lines)
+        import_lines(kv, *lines)
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
         kv.put("pot", "tea", context=None)
         kv.put("pot", "jam", context=None)
         line = exported(kv, full_key(b"default", b"pot"))
         kv.delete("pot", context=kv.read("pot").context)
-        take(kv, *line)
+        import_lines(kv, *line)
         assert sorted(kv.read("pot").siblings) == ["jam", "tea"]
 
 
@@ -299,13 +301,13 @@ def test_import_preserves_expiry(sim):
     line = line_of(FULL, [payload("soon"), payload("never"), payload("over")], b"", ends_ms)
     assert json.loads(line)["expires_ms"] == ends_ms
     with sim.client() as kv:
-        take(kv, line)
+        import_lines(kv, line)
         cart = kv.bucket("shop").read("cart:7")
         assert sorted(cart.siblings) == ["never", "soon"]
-        said = [json.loads(text) for text in exported(kv)]
-        ends = dict(zip(said[0]["siblings"], said[0]["expires_ms"], strict=True))
+        fields = [json.loads(text) for text in exported(kv)]
+        ends = dict(zip(fields[0]["siblings"], fields[0]["expires_ms"], strict=True))
         assert ends == {"never": 0, "soon": now_ms + 60_000}
-        gone = take(kv, line_of(FULL, [payload("over")], b"", [now_ms - 1]))
+        gone = import_lines(kv, line_of(FULL, [payload("over")], b"", [now_ms - 1]))
         assert gone.skips.counts == {"expired since it was exported": 1}
 
 
@@ -325,10 +327,10 @@ def test_an_interrupted_import_of_siblings_is_completed(sim, monkeypatch):
 
         monkeypatch.setattr(Importer, "_put", dying)
         with pytest.raises(KeyboardInterrupt):
-            take(kv, *lines)
+            import_lines(kv, *lines)
         assert len(kv.read("cart").siblings) == 1
         monkeypatch.setattr(Importer, "_put", real)
-        take(kv, *lines)
+        import_lines(kv, *lines)
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
 
 
@@ -337,12 +339,12 @@ def test_short_form_replaces_a_single_value_and_skips_keys_with_siblings(sim):
         kv["a"] = 1
         kv.put("b", 1, context=None)
         kv.put("b", 2, context=None)
-        load = take(
+        importer = import_lines(
             kv, {"key": "a", "value": 5}, {"key": "b", "value": 5}, {"key": "c", "value": 5}
         )
         assert kv["a"] == kv["c"] == 5
         assert sorted(kv.read("b").siblings) == [1, 2]
-        assert load.skips.as_json() == {
+        assert importer.skips.as_json() == {
             "several values are there already": {"count": 1, "lines": [2]}
         }
 
@@ -353,16 +355,16 @@ def test_an_import_through_a_stale_replica_creates_no_siblings():
         sim.partition(["n1", "n2"], ["n3"])
         kv.put_many({"a": "old", "b": "same"})
         sim.heal()
-        take(stale, {"key": "a", "value": "new"}, {"key": "b", "siblings": ["same"]})
+        import_lines(stale, {"key": "a", "value": "new"}, {"key": "b", "siblings": ["same"]})
         sim.advance(30)
         assert (kv.read("a").siblings, kv.read("b").siblings) == (["new"], ["same"])
 
 
 def test_lines_for_the_same_key_are_applied_in_order(sim):
     with sim.client() as kv:
-        load = take(kv, *({"key": "k", "value": i} for i in range(20)))
+        importer = import_lines(kv, *({"key": "k", "value": i} for i in range(20)))
         assert kv["k"] == 19
-        assert load.outcomes == {"written": 20}
+        assert importer.outcomes == {"written": 20}
 
 
 def test_skipped_lines_are_counted_by_reason_with_line_numbers(sim):
@@ -377,19 +379,21 @@ def test_skipped_lines_are_counted_by_reason_with_line_numbers(sim):
             {"value": 1},
             {"key": "fine", "value": 1},
         ]
-        load = take(kv, *lines)
-        assert load.skips.as_json() == {
+        importer = import_lines(kv, *lines)
+        assert importer.skips.as_json() == {
             "not JSON": {"count": 9, "lines": [1, 2, 3, 4, 5]},
             "no key": {"count": 1, "lines": [12]},
             "key too long": {"count": 1, "lines": [10]},
             "value too large": {"count": 1, "lines": [11]},
         }
-        assert load.outcomes == {"written": 1}
+        assert importer.outcomes == {"written": 1}
         del kv["other"]
-        load = take(kv, good)
-        assert load.same_cluster is True
-        load.run(iter([(9, json.dumps({"key": "x", "siblings": [1], "context": token}).encode())]))
-        assert load.skips.as_json() == {"context of another key": {"count": 1, "lines": [9]}}
+        importer = import_lines(kv, good)
+        assert importer.same_cluster is True
+        importer.run(
+            iter([(9, json.dumps({"key": "x", "siblings": [1], "context": token}).encode())])
+        )
+        assert importer.skips.as_json() == {"context of another key": {"count": 1, "lines": [9]}}
         assert "x" not in kv
 
 
@@ -417,64 +421,64 @@ def test_put_with_unknown_outcome_is_checked_before_retrying(sim, monkeypatch):
     failures = failing_puts(monkeypatch, error, True, 7)
     with sim.client() as kv:
         line = {"bucket": "default", "siblings": ["v"]}
-        load = take(kv, *({**line, "key": f"k{i}"} for i in range(10)))
+        importer = import_lines(kv, *({**line, "key": f"k{i}"} for i in range(10)))
         assert len(failures) == 7
-        assert load.outcomes == {"written": 3, "present": 7}
+        assert importer.outcomes == {"written": 3, "present": 7}
         assert all(kv.read(f"k{i}").siblings == ["v"] for i in range(10))
 
 
 def test_lines_are_retried_while_quorum_is_unavailable(sim, monkeypatch):
     failures = failing_puts(monkeypatch, QuorumUnavailable("too few"), False, 25)
     with sim.client() as kv:
-        load = take(kv, *({"key": f"k{i}", "value": i} for i in range(10)))
+        importer = import_lines(kv, *({"key": f"k{i}", "value": i} for i in range(10)))
         assert len(failures) == 25
-        assert load.outcomes == {"written": 10}
-        assert load.next_line is None
+        assert importer.outcomes == {"written": 10}
+        assert importer.next_line is None
 
 
 def test_import_gives_up_on_an_unavailable_ring_and_reports_the_line(sim, monkeypatch):
     with sim.client() as kv:
-        take(kv, {"key": "first", "value": 1})
+        import_lines(kv, {"key": "first", "value": 1})
         failing_puts(monkeypatch, QuorumUnavailable("too few"), False, 1 << 30)
         monkeypatch.setattr(importing, "RETRY_S", 0.0)
-        load = load_of(kv)
-        load._trend = -importing.TREND_MAX  # read first, as in a repeated import
+        importer = importer_of(kv)
+        importer._trend = -importing.TREND_MAX  # read first, as in a repeated import
         with pytest.raises(
             ImportStalled, match="could not store line 5 and 1 more within 0 s: too few"
         ):
-            load.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
+            importer.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
                            (6, b'{"key":"b","value":1}')]))  # fmt: skip
-        assert load.next_line == 5
-        assert load.outcomes == {"present": 1}
+        assert importer.next_line == 5
+        assert importer.outcomes == {"present": 1}
 
 
 # --- export files ---------------------------------------------------------------------------------
 
-SUBJECT = ExportScope("shop", "tag", 64, b"")
+SCOPE = ExportScope("shop", "tag", 64, b"")
 
 
-def target(path: Path, subject: ExportScope = SUBJECT) -> tuple[ExportFile, ExportTotals]:
+def export_file(path: Path, scope: ExportScope = SCOPE) -> tuple[ExportFile, ExportTotals]:
     counts = ExportTotals()
-    return ExportFile(path / "out.jsonl", subject, counts), counts
+    return ExportFile(path / "out.jsonl", scope, counts), counts
 
 
 def test_export_file_appears_only_when_complete(tmp_path):
-    made, _ = target(tmp_path)
-    assert made.open(False) is None
-    made.write(line_of(FULL, [payload(1)], b""))
-    assert not made.path.exists()
-    made.finish()
-    assert made.path.read_bytes() == line_of(FULL, [payload(1)], b"")
-    assert list(tmp_path.iterdir()) == [made.path]
+    output, _ = export_file(tmp_path)
+    assert output.open(False) is None
+    output.write(line_of(FULL, [payload(1)], b""))
+    assert not output.path.exists()
+    output.finish()
+    assert output.path.read_bytes() == line_of(FULL, [payload(1)], b"")
+    assert list(tmp_path.iterdir()) == [output.path]
 
 
 def test_partial_export_resumes_after_its_last_complete_line(tmp_path):
-    made, _ = target(tmp_path)
-    made.open(False)
+    output, _ = export_file(tmp_path)
+    output.open(False)
     whole = b"".join(line_of(full_key(b"b", b"%d" % i), [payload(i)] * 2, b"") for i in range(3))
-    made.write(whole + b'{"bucket":"b","key":"torn')
-    made.close()
-    again, counts = target(tmp_path)
+    output.write(whole + b'{"bucket":"b","key":"torn')
+    output.close()
+    again, counts = export_file(tmp_path)
     position = again.open(False)
     assert position is not None
     assert position[1].endswith(b"\x01b2")
@@ -484,11 +488,11 @@ def test_partial_export_resumes_after_its_last_complete_line(tmp_path):
 
 
 def test_partial_export_without_a_complete_line_restarts(tmp_path):
-    made, _ = target(tmp_path)
-    made.open(False)
-    made.write(b'{"bucket":"b"')
-    made.close()
-    again, counts = target(tmp_path)
+    output, _ = export_file(tmp_path)
+    output.open(False)
+    output.write(b'{"bucket":"b"')
+    output.close()
+    again, counts = export_file(tmp_path)
     assert again.open(False) is None
     assert counts.keys == 0
     again.finish()
@@ -505,11 +509,11 @@ def test_partial_export_without_a_complete_line_restarts(tmp_path):
 )
 def test_partial_file_of_another_export_is_not_resumed(tmp_path, other):
     """Appending to it would produce a file with keys missing."""
-    made, _ = target(tmp_path, other)
-    made.open(False)
-    made.write(line_of(FULL, [payload(1)], b""))
-    made.close()
-    again, _ = target(tmp_path)
+    output, _ = export_file(tmp_path, other)
+    output.open(False)
+    output.write(line_of(FULL, [payload(1)], b""))
+    output.close()
+    again, _ = export_file(tmp_path)
     with pytest.raises(Refused, match="another export"):
         again.open(False)
     assert again.open(True) is None
@@ -519,22 +523,22 @@ def test_partial_file_of_another_export_is_not_resumed(tmp_path, other):
 
 def test_partial_file_not_written_by_export_is_not_resumed(tmp_path):
     (tmp_path / "out.jsonl.partial").write_bytes(b"my notes\n")
-    again, _ = target(tmp_path)
+    again, _ = export_file(tmp_path)
     with pytest.raises(Refused, match="another export"):
         again.open(False)
-    (tmp_path / "out.jsonl.partial.info").write_text(json.dumps(SUBJECT.info()))
+    (tmp_path / "out.jsonl.partial.info").write_text(json.dumps(SCOPE.info()))
     with pytest.raises(Refused, match="invalid line"):
         again.open(False)
 
 
 def test_export_that_skipped_nodes_is_not_resumed_as_a_full_export(tmp_path):
-    rest = SUBJECT._replace(allows_partial=True)
-    for subject in (SUBJECT, rest, rest):  # a full export may be resumed as a partial one
-        made, _ = target(tmp_path, subject)
-        made.open(False)
-        made.write(line_of(FULL, [payload(1)], b""))
-        made.close()
-    again, _ = target(tmp_path)
+    rest = SCOPE._replace(allows_partial=True)
+    for scope in (SCOPE, rest, rest):  # a full export may be resumed as a partial one
+        output, _ = export_file(tmp_path, scope)
+        output.open(False)
+        output.write(line_of(FULL, [payload(1)], b""))
+        output.close()
+    again, _ = export_file(tmp_path)
     with pytest.raises(Refused, match="keys may be missing from it"):
         again.open(False)
     assert again.open(True) is None
@@ -557,10 +561,10 @@ def test_export_waits_for_replicas_and_then_times_out(sim, monkeypatch):
         monkeypatch.setattr(exporting.time, "sleep", back_again)
         for name in ("n1", "n2"):
             sim.kill(name)
-        told: list[Exception] = []
-        assert len(exported(kv, waits=told.append)) == whole
+        stalls: list[Exception] = []
+        assert len(exported(kv, on_stall=stalls.append)) == whole
         assert len(slept) == 3
-        assert len(told) == 1, "why nothing comes is said at once, and once"
+        assert len(stalls) == 1, "why nothing comes is said at once, and once"
         for name in ("n1", "n2"):
             sim.kill(name)
         monkeypatch.setattr(exporting, "STALL_S", 0.0)
@@ -582,8 +586,8 @@ def run(capsys: Out, *argv: str, code: int = exits.OK) -> tuple[str, str]:
 def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
     out, err = run(capsys, *argv, "--json", code=code)
     assert err == ""
-    told: dict[str, Any] = json.loads(out)
-    return told
+    report: dict[str, Any] = json.loads(out)
+    return report
 
 
 @pytest.fixture(scope="module")
@@ -623,22 +627,26 @@ class TestCommands:
         assert len({*out.splitlines(), *rest.splitlines()}) == 500
 
     def test_scan_as_json(self, capsys):
-        told = run_json(capsys, "scan", "user:4", "--limit", "3")
-        assert set(told) == {"bucket", "prefix", "keys", "cursor", "complete"}
-        assert (told["bucket"], told["prefix"], told["complete"]) == ("default", "user:4", False)
-        assert len(told["keys"]) == 3
-        rest = run_json(capsys, "scan", "user:4", "--after", told["cursor"])
+        report = run_json(capsys, "scan", "user:4", "--limit", "3")
+        assert set(report) == {"bucket", "prefix", "keys", "cursor", "complete"}
+        assert (report["bucket"], report["prefix"], report["complete"]) == (
+            "default",
+            "user:4",
+            False,
+        )
+        assert len(report["keys"]) == 3
+        rest = run_json(capsys, "scan", "user:4", "--after", report["cursor"])
         assert rest["complete"] is True
         assert rest["cursor"] is None
-        assert len({*told["keys"], *rest["keys"]}) == 111
+        assert len({*report["keys"], *rest["keys"]}) == 111
 
     def test_scan_with_values(self, capsys):
         out, _ = run(capsys, "scan", "--bucket", "people", "--values")
         binary, cart = sorted(out.splitlines())
         assert binary == "b64:/w==  b'\\x00'"
         assert cart in ('cart  2 values: ["jam"] | ["tea"]', 'cart  2 values: ["tea"] | ["jam"]')
-        told = run_json(capsys, "scan", "-b", "people", "--values")
-        assert {"key": {"b64": "/w=="}, "siblings": [{"b64": "AA=="}]} in told["entries"]
+        report = run_json(capsys, "scan", "-b", "people", "--values")
+        assert {"key": {"b64": "/w=="}, "siblings": [{"b64": "AA=="}]} in report["entries"]
 
     def test_scan_of_an_empty_bucket(self, capsys):
         assert run(capsys, "scan", "-b", "nobody") == ("", "0 keys, scan complete.\n")
@@ -651,11 +659,11 @@ class TestCommands:
     def test_export_to_stdout_and_to_a_file_match(self, capsys, tmp_path):
         out, err = run(capsys, "export")
         assert "503 keys with 504 values" in err
-        told = run_json(capsys, "export", str(tmp_path / "f"))
-        assert set(told) == {"file", "keys", "siblings", "bytes", "resumed", "skipped"}
-        assert (told["keys"], told["siblings"], told["resumed"]) == (503, 504, 0)
+        report = run_json(capsys, "export", str(tmp_path / "f"))
+        assert set(report) == {"file", "keys", "siblings", "bytes", "resumed", "skipped"}
+        assert (report["keys"], report["siblings"], report["resumed"]) == (503, 504, 0)
         assert (tmp_path / "f").read_text() == out
-        assert told["bytes"] == len(out.encode())
+        assert report["bytes"] == len(out.encode())
         capsys.readouterr()
         assert main(["export", "--bucket", "people", "--json"]) == exits.OK
         out, err = capsys.readouterr()
@@ -689,8 +697,8 @@ class TestCommands:
         file = tmp_path / "f"
         lines = [json.dumps({"key": f"new:{i}", "value": i}) for i in range(30)]
         file.write_text("\n".join([*lines, "nonsense"]) + "\n")
-        told = run_json(capsys, "import", str(file), "-b", "imported", code=exits.FAILED)
-        assert told == {
+        report = run_json(capsys, "import", str(file), "-b", "imported", code=exits.FAILED)
+        assert report == {
             "file": str(file), "lines": 31, "written": 30, "already_there": 0,
             "skipped": {"not JSON": {"count": 1, "lines": [31]}}, "stopped": None,
             "next_line": None,
@@ -722,8 +730,8 @@ class TestCommands:
         _, err = run(capsys, "import", str(file), code=exits.INTERRUPTED)
         assert f"dynamo import {file} --from-line 41" in err
         monkeypatch.setattr(Importer, "_store", real)
-        told = run_json(capsys, "import", str(file), "--from-line", "41")
-        assert told["written"] + told["already_there"] == 60
+        report = run_json(capsys, "import", str(file), "--from-line", "41")
+        assert report["written"] + report["already_there"] == 60
         assert run_json(capsys, "import", str(file))["already_there"] == 100
 
     def test_import_of_a_missing_file(self, capsys):
@@ -745,10 +753,14 @@ class TestCommands:
         assert "Skipped n1 and n3: data stored only on these nodes is missing.\n" in err
         assert Path(file).read_text() == whole
         one = f"{ring.url_of('n2')}?r=1"
-        told = run_json(capsys, "export", f"{file}2", "--url", one, "--timeout", "1")
-        assert (told["keys"], told["missing"]) == (len(whole.splitlines()), ["n1", "n3"])
-        told = run_json(capsys, "scan", "user:", "--r", "1", "--timeout", "1")
-        assert (len(told["keys"]), told["missing"], told["complete"]) == (500, ["n1", "n3"], True)
+        report = run_json(capsys, "export", f"{file}2", "--url", one, "--timeout", "1")
+        assert (report["keys"], report["missing"]) == (len(whole.splitlines()), ["n1", "n3"])
+        report = run_json(capsys, "scan", "user:", "--r", "1", "--timeout", "1")
+        assert (len(report["keys"]), report["missing"], report["complete"]) == (
+            500,
+            ["n1", "n3"],
+            True,
+        )
         for name in ("n1", "n3"):
             ring.start(name)
         ring.wait_converged()
@@ -800,9 +812,9 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
                 exporting, "line_of", dying(exporting.line_of, 700, lambda: ring.kill("n2"))
             )
             ring.start("n2")
-            told = run_json(capsys, "export", str(out))
+            report = run_json(capsys, "export", str(out))
         lines = out.read_bytes().splitlines(keepends=True)
-        assert told["keys"] == len(lines) == len(siblings_of(lines)) == 2_000 + 1 + len(ODD) + 1
+        assert report["keys"] == len(lines) == len(siblings_of(lines)) == 2_000 + 1 + len(ODD) + 1
         found = {key: json.loads(line)["siblings"] for key, line in zip(
             siblings_of(lines), lines, strict=True)}  # fmt: skip
         for i in range(2_000):
@@ -856,7 +868,7 @@ def test_city_dataset_round_trips_while_nodes_crash(capsys, tmp_path, monkeypatc
     seen: dict[str, None] = {}
     with out.open() as file:
         for line in file:
-            said = json.loads(line)
-            assert said["siblings"] == [cities[said["key"]]]
-            seen[said["key"]] = None
+            fields = json.loads(line)
+            assert fields["siblings"] == [cities[fields["key"]]]
+            seen[fields["key"]] = None
     assert len(seen) == len(cities)

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.net
 
 @pytest.fixture(scope="module")
 def ring():
-    with dynamo.local(nodes=1, durability="memory", partitions=4) as found:
-        yield found
+    with dynamo.local(nodes=1, durability="memory", partitions=4) as ring:
+        yield ring
 
 
 def test_each_change_is_flushed_to_a_pipe_until_ctrl_c(ring):
@@ -44,8 +44,8 @@ def test_a_group_entry_is_printed_as_json(ring, capsys):
     with ring.client(timeout=10) as kv:
         kv.group("ada")[17] = {"total": 30}
     for key in ((), ("int:17",)):
-        found = run_json(capsys, "watch", *key, "--count", "1", "-g", "ada", "--url", ring.url)
-        assert (found["group"], found["key"], found["siblings"]) == ("ada", 17, [{"total": 30}])
+        entry = run_json(capsys, "watch", *key, "--count", "1", "-g", "ada", "--url", ring.url)
+        assert (entry["group"], entry["key"], entry["siblings"]) == ("ada", 17, [{"total": 30}])
 
 
 @pytest.mark.parametrize(("flags", "initial"), [((), ["a", "b"]), (("--from-now",), [])])

@@ -83,8 +83,8 @@ def test_an_unreadable_file_names_the_cause(data, message):
 
 
 def test_irregular_rows_are_reported_with_their_lines():
-    found = rows('a,b,c\n1,"x\ny",3\n1,2,3,4\n1,2\na,b,c\nTotal: 3\n')
-    assert [(row.line, row.problem or row.warning) for row in found] == [
+    parsed = rows('a,b,c\n1,"x\ny",3\n1,2,3,4\n1,2\na,b,c\nTotal: 3\n')
+    assert [(row.line, row.problem or row.warning) for row in parsed] == [
         (2, ""),
         (4, "more cells than columns"),
         (5, "fewer cells than columns, so the rest are empty"),
@@ -167,8 +167,8 @@ def test_an_oversized_record_is_refused_without_being_loaded(layout, tmp_path):
 
 
 def test_the_size_limit_is_exact_and_allows_exports_with_many_siblings():
-    found = rows('{"a":1}\r\n{"a":12}\r\n{"a":3}', record_size_max=7)
-    assert [(row.line, row.problem) for row in found] == [(1, ""), (2, "line too long"), (3, "")]
+    parsed = rows('{"a":1}\r\n{"a":12}\r\n{"a":3}', record_size_max=7)
+    assert [(row.line, row.problem) for row in parsed] == [(1, ""), (2, "line too long"), (3, "")]
     line = {"bucket": "b", "key": "k", "siblings": ["x" * 50] * 9}
     assert values(json.dumps(line, separators=",:"), record_size_max=100) == [line]
 

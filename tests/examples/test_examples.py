@@ -99,10 +99,10 @@ def test_example_prints_its_expected_output(name: str, capsys: pytest.CaptureFix
 
 
 def test_every_example_has_expected_output_and_is_documented() -> None:
-    found = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
-    assert found == {*STORIES, "devices"}
+    modules = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
+    assert modules == {*STORIES, "devices"}
     pages = (examples.__doc__, (DOCS / "client.md").read_text("utf-8"))
-    assert all(f"dynamo.examples.{name}" in str(page) for name in found for page in pages)
+    assert all(f"dynamo.examples.{name}" in str(page) for name in modules for page in pages)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -123,10 +123,10 @@ def test_cart_keeps_acknowledged_additions_under_faults(seed: int) -> None:
         ring.run(shopper, shopper, shopper)
         ring.heal()
         ring.wait_converged()
-        found = Cart(ring.client(), "ada").items()
+        quantities = Cart(ring.client(), "ada").items()
     assert sum(sure.values()) > 30
     for item in ("tea", "milk", "soap"):
-        assert sure[item] <= found[item] <= sure[item] + maybe[item]
+        assert sure[item] <= quantities[item] <= sure[item] + maybe[item]
 
 
 def test_rate_limit_holds_for_concurrent_calls() -> None:

@@ -38,8 +38,8 @@ def test_a_batch_has_an_outcome_for_each_operation(api, kv):
     assert [result["status"] for result in results] == [204] * 6 + [412, 400, 404, 409]
     assert (body["failed"], results[4]["siblings"], results[7]["error"]) == (2, 2, "KeyTooLong")
     assert sorted(x["value"] for x in results[9]["entry"]["siblings"]) == [4, 6]
-    found = kv.get_many(["null", "text", b"\xff", "matched", "old", "taken"]).found
-    assert found == {"null": None, "text": "é", b"\xff": b"\0\1", "matched": 8, "taken": 2}
+    stored = kv.get_many(["null", "text", b"\xff", "matched", "old", "taken"]).found
+    assert stored == {"null": None, "text": "é", b"\xff": b"\0\1", "matched": 8, "taken": 2}
     assert kv.ttl("null") <= 60
     assert api.batch() == []
 

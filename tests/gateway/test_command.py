@@ -182,12 +182,12 @@ def test_workers_serve_tls(ring, kv, tmp_path):
 
 
 def workers_of(process):
-    found = set()
+    pids = set()
     for pid in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
         with suppress(OSError):
             if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                found.add(int(pid))
-    return found
+                pids.add(int(pid))
+    return pids
 
 
 def is_closed(url):

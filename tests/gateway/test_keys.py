@@ -36,8 +36,8 @@ def test_any_key_round_trips_in_the_path_and_in_the_query(api, kv):
             assert api.get(f"{path}?key={quote(key, safe='')}").json() == number
     assert api.get("/keys/a/b").json() == 0
     listed = [entry["key"] for page in api.pages("/keys?limit=5") for entry in page]
-    found = api.batch(*({"op": "get", "key": key} for key in listed))
-    values = sorted(result["entry"]["siblings"][0]["value"] for result in found)
+    outcomes = api.batch(*({"op": "get", "key": key} for key in listed))
+    values = sorted(result["entry"]["siblings"][0]["value"] for result in outcomes)
     assert values == list(range(len(KEYS)))
 
 

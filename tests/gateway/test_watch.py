@@ -71,9 +71,9 @@ def test_a_wait_on_a_page_reads_no_other_keys(polled, kv, monkeypatch, reverse, 
     group, read, accept = kv.group("g"), set(), Watcher._accept
     group.put_many(dict.fromkeys(range(10), "old")).check()
 
-    def record(watcher, found):
-        read.add(shown_key(found.full))
-        accept(watcher, found)
+    def record(watcher, entry):
+        read.add(shown_key(entry.full))
+        accept(watcher, entry)
 
     def change():
         until(lambda: read >= spanned)

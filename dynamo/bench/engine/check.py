@@ -92,19 +92,23 @@ def check(
         return visit(spec, keys, call, lambda share: progress("Checking the data", share))
 
     if workload.adds:
-        found = verify_fields(history, read(lambda driver, key: driver.fields(key)), workload.adds)
+        findings = verify_fields(
+            history, read(lambda driver, key: driver.fields(key)), workload.adds
+        )
     else:
         final = read(lambda driver, key: driver.read(key)).items()
-        found = verify(history, {k: [identify(workload, k, v) for v in held] for k, held in final})
+        findings = verify(
+            history, {k: [identify(workload, k, v) for v in held] for k, held in final}
+        )
     if len(keys) < len(written):
-        found.note = f"The keys are a random sample of {len(written):,}."
-    return found
+        findings.note = f"The keys are a random sample of {len(written):,}."
+    return findings
 
 
 def verify(history: History, final: Mapping[int, list[Tag]]) -> Findings:
     """Check a history of plain values. `final` holds each key's values after the run."""
     writes, reads = sum(map(len, history.writes.values())), sum(map(len, history.reads.values()))
-    found = Findings(len(final), writes, reads, sum(len(tags) > 1 for tags in final.values()))
+    findings = Findings(len(final), writes, reads, sum(len(tags) > 1 for tags in final.values()))
     by_key = history.by_key()
     by_checksum: dict[int, dict[int, list[Tag]]] = {}
 
@@ -127,18 +131,18 @@ def verify(history: History, final: Mapping[int, list[Tag]]) -> Findings:
             siblings.add((key, frozenset(tags)))
     for (key, tag), ended in earliest.items():
         if all(reasons := [_phantom(history, key, each, ended) for each in candidates(key, tag)]):
-            found.phantoms.append(f"key {key} held {tag}: {reasons[0]}")
+            findings.phantoms.append(f"key {key} held {tag}: {reasons[0]}")
     for key, tags in final.items():
         present = {each for tag in tags for each in candidates(key, tag)}
         lost = _lost(history, present, by_key[key])
-        found.lost += [f"key {key} lost the acknowledged write {tag}" for tag in lost]
+        findings.lost += [f"key {key} lost the acknowledged write {tag}" for tag in lost]
     seen = _seen_by_writers(history, {key for key, _ in siblings})
     pairs = {(k, old, new) for k, tags in siblings for new in tags for old in seen[new] & tags}
-    found.false_siblings = [
+    findings.false_siblings = [
         f"key {key} held {old} next to {new}, whose writer had seen it"
         for key, old, new in sorted(pairs)
     ]
-    return found
+    return findings
 
 
 def _observations(
@@ -229,12 +233,12 @@ def verify_fields(history: History, final: Mapping[int, Fields], adds: str) -> F
                 acked[key][name] = log.content[seq]
             if log.state[seq] != FAILED or adds == "count":
                 attempted[key][name] = log.content[seq]
-    found = Findings(len(final), sum(map(len, history.writes.values())))
+    findings = Findings(len(final), sum(map(len, history.writes.values())))
     for key, fields in final.items():
         for name, count in acked[key].items():
             if fields.get(name, 0) < count:
-                found.lost.append(f"key {key} lost the acknowledged field {name}={count}")
+                findings.lost.append(f"key {key} lost the acknowledged field {name}={count}")
         for name, count in fields.items():
             if count > attempted[key].get(name, 0):
-                found.phantoms.append(f"key {key} has {name}={count}, which was never written")
-    return found
+                findings.phantoms.append(f"key {key} has {name}={count}, which was never written")
+    return findings

@@ -77,8 +77,8 @@ class History:
 
     def by_key(self) -> dict[int, list[Tag]]:
         """Return each key's writes that may have been applied."""
-        found: dict[int, list[Tag]] = defaultdict(list)
+        tags: dict[int, list[Tag]] = defaultdict(list)
         for writer, log in self.writes.items():
             for seq, key in enumerate(log.key):
-                found[key] += [(writer, seq)] if log.state[seq] != FAILED else []
-        return found
+                tags[key] += [(writer, seq)] if log.state[seq] != FAILED else []
+        return tags

@@ -20,11 +20,11 @@ FORMAT = 2  # in format 1, latencies excluded failed operations
 
 
 def versions(*packages: str) -> dict[str, str]:
-    found = dict.fromkeys(packages, "missing")
+    installed = dict.fromkeys(packages, "missing")
     for name in packages:
         with suppress(PackageNotFoundError):
-            found[name] = version(name)
-    return found
+            installed[name] = version(name)
+    return installed
 
 
 def conditions() -> Json:
@@ -45,11 +45,11 @@ def conditions() -> Json:
 
 def heading(result: Json) -> str:
     """Describe the conditions in one line."""
-    machine, found = result["machine"], result["versions"]
-    code = f"commit {result['commit']}" if "commit" in result else f"dynamo {found['dynamo']}"
+    machine, installed = result["machine"], result["versions"]
+    code = f"commit {result['commit']}" if "commit" in result else f"dynamo {installed['dynamo']}"
     return (
         f"{machine['cpu']}, {machine['cores']} cores, load {machine['load_before'][0]}, "
-        f"Python {found['python']}, {code}"
+        f"Python {installed['python']}, {code}"
     )
 
 

@@ -71,12 +71,12 @@ def of_run(result: Json) -> list[Picture]:
     """Return the plots that apply to a run."""
     if "series" not in result["repeats"][0] or not _kinds(result):
         return []
-    found = [throughput(result), latency(result), nines(result)]
+    pictures = [throughput(result), latency(result), nines(result)]
     if result["config"].get("faults"):
-        found.append(availability(result))
+        pictures.append(availability(result))
     if result["repeats"][0].get("balance"):
-        found.append(balance(result))
-    return found
+        pictures.append(balance(result))
+    return pictures
 
 
 def canvas(rows: int = 1, height: float = HEIGHT, columns: int = 1, **options: Any) -> Any:
@@ -116,8 +116,8 @@ def _times(result: Json) -> list[float]:
 
 
 def _series(result: Json, kind: str) -> list[Json]:
-    found = [each["series"]["kinds"] for each in result["repeats"]]
-    return [kinds[kind] for kinds in found if kind in kinds]
+    repeats = [each["series"]["kinds"] for each in result["repeats"]]
+    return [kinds[kind] for kinds in repeats if kind in kinds]
 
 
 def _across(result: Json, kind: str, name: str) -> list[list[Any]]:
@@ -208,9 +208,11 @@ def latency(result: Json) -> Picture:
     times = _times(result)
     for row, kind in enumerate(kinds):
         axis = grid[row]
-        told = _levels(result, kind)
+        percentiles = _levels(result, kind)
         for number, name in enumerate(LEVELS):
-            points = [(t, ms[name]) for t, ms in zip(times, told, strict=False) if name in ms]
+            points = [
+                (t, ms[name]) for t, ms in zip(times, percentiles, strict=False) if name in ms
+            ]
             if not points:
                 continue  # too few operations for this percentile
             axis.plot(*zip(*points, strict=True), color=colour(number), label=NAMES[name])
@@ -333,8 +335,8 @@ def levels_of(result: Json) -> str:
 
 def balance(result: Json) -> Picture:
     """The number of partition replicas on each node."""
-    found = result["repeats"][0]["balance"]
-    counts = found["copies_by_node"]
+    placement = result["repeats"][0]["balance"]
+    counts = placement["copies_by_node"]
     figure, (axis,) = canvas(1, 2.8)
     axis.bar(list(counts), list(counts.values()), color=colour(0), width=0.6)
     mean = sum(counts.values()) / len(counts)
@@ -344,6 +346,6 @@ def balance(result: Json) -> Picture:
     axis.set_ylim(0, max(counts.values()) * 1.25)
     axis.legend(loc="upper right")
     axis.grid(axis="x", visible=False)
-    join = found["join"]
+    join = placement["join"]
     text = "A join would move {copies_moved:,} of {of:,} replicas; an even share is {ideal:,}."
     return Picture("balance", text.format(**join), figure)

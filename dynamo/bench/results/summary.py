@@ -80,15 +80,15 @@ def tally(
     logs: Iterable[Ops], start: float, settings: Settings, intervals: int = 1
 ) -> dict[str, list[Tally]]:
     """Divide `settings.seconds` into intervals, and tally them by operation type and as "all"."""
-    found = {kind: [Tally() for _ in range(intervals)] for kind in (*KINDS, "all")}
+    tallies = {kind: [Tally() for _ in range(intervals)] for kind in (*KINDS, "all")}
     scale = intervals / settings.seconds
     for kind, outcome, due, sent, ended in chain(*logs):
-        for row in (found[KINDS[kind]], found["all"]):
+        for row in (tallies[KINDS[kind]], tallies["all"]):
             if outcome == OK and 0 <= (at := (ended - start) * scale) < intervals:
                 row[int(at)].done += 1
             if 0 <= (at := (due - start) * scale) < intervals:
                 row[int(at)].add(outcome, sent - due, ended - sent, settings)
-    return {k: row for k, row in found.items() if k == "all" or any(t.response for t in row)}
+    return {k: row for k, row in tallies.items() if k == "all" or any(t.response for t in row)}
 
 
 def series(logs: Iterable[Ops], start: float, settings: Settings) -> Json:
@@ -125,7 +125,7 @@ def summarize(
         if start <= begun < end
     ]
     several = sum(pool.history.reads[writer].several[index] for writer, index in reads)
-    found = {
+    summary = {
         "offered_s": settings.rate,
         "seconds": settings.seconds,
         "ops": ops,
@@ -136,10 +136,10 @@ def summarize(
         "harness": validity.judge(total.wait, ops["all"], busy, noop_ops_s, settings),
     }
     if detailed:
-        found["series"] = series(logs, start, settings)
+        summary["series"] = series(logs, start, settings)
     if settings.log:
-        found["log"] = oplog.write(Path(settings.log), logs, start)
-    return found
+        summary["log"] = oplog.write(Path(settings.log), logs, start)
+    return summary
 
 
 def staleness(history: History, reads: Sequence[tuple[int, int]]) -> Json:
@@ -178,7 +178,7 @@ def flat(row: Json) -> dict[str, float]:
 
 def combine(repeats: Sequence[Json]) -> Json:
     """Combine repeats by operation type. Percentiles are pooled, so that one bad repeat shows."""
-    found: Json = {}
+    combined: Json = {}
     for kind in (*KINDS, "all"):
         if rows := [each["ops"][kind] for each in repeats if kind in each["ops"]]:
             rates = [each["ops"].get(kind, {"ops_s": 0.0})["ops_s"] for each in repeats]
@@ -189,13 +189,13 @@ def combine(repeats: Sequence[Json]) -> Json:
                     t: Latencies.decode(r["hdr"][t] for r in rows).percentiles() for t in TIMES
                 }
             counts = ("due", *OUTCOMES, "missed", "missed_in_service")
-            found[kind] = {
+            combined[kind] = {
                 **{name: sum(row[name] for row in rows) for name in counts},
                 "figures": {"ops_s": median(rates)} | flat(pooled),
                 "median": {name: round(median(column), 3) for name, column in columns.items()},
                 "spread": {name: spread(column) for name, column in columns.items()},
             }
-    return found
+    return combined
 
 
 def spread(values: Sequence[float]) -> float:

@@ -41,8 +41,8 @@ class Listing:
         if not self.values:
             return key
         if entry.conflict:
-            found = " | ".join(value_text(value) for value in entry.siblings)
-            return f"{key}  {len(entry.siblings)} values: {found}"
+            siblings = " | ".join(value_text(value) for value in entry.siblings)
+            return f"{key}  {len(entry.siblings)} values: {siblings}"
         return f"{key}  {value_text(entry.siblings[0])}"
 
     def as_json(self) -> dict[str, Any]:

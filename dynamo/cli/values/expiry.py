@@ -50,11 +50,11 @@ def touch(shell: Shell, key: SortKey, bucket: str | None, ttl: float | None, per
     if persist == (ttl is not None):
         raise click.UsageError("specify either --ttl TIME or --persist")
     try:
-        found = shell.bucket(bucket).touch(key, ttl)
+        exists = shell.bucket(bucket).touch(key, ttl)
     except ConflictError as error:
         error.hint = f"Resolve them first: {suggest.command('siblings', suggest.key(key))}"
         raise
-    if not found:
+    if not exists:
         raise KeyMissing(f"{key!r} has no value", op="put", key=key)
     if shell.json:
         shell.emit({"key": key_json(key), "ttl": ttl})
