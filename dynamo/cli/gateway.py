@@ -76,7 +76,7 @@ def gateway(
     """
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens
-    from dynamo.gateway.app import Settings
+    from dynamo.gateway.app import GatewaySettings
     from dynamo.web.guard import is_loopback
     from dynamo.web.serving import listen, url_of
     from dynamo.web.workers import run_workers
@@ -97,7 +97,9 @@ def gateway(
         else:
             shell.print(url)
             sys.stdout.flush()
-        run_workers(Settings(shell.url, shell.timeout, tokens, hosts, tls).run, listener, workers)
+        run_workers(
+            GatewaySettings(shell.url, shell.timeout, tokens, hosts, tls).run, listener, workers
+        )
 
 
 def _hosts(host: str, allowed: tuple[str, ...]) -> list[str]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from dynamo.datafiles import cells
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
-from dynamo.datafiles.source import Source, has_invalid_bytes
+from dynamo.datafiles.source import TextSource, has_invalid_bytes
 from dynamo.textfile import BOM
 
 DELIMITERS = ",\t;|"
@@ -84,10 +84,10 @@ def _layout(head: str, delimiter: str, first: int, options: ReadOptions) -> _Lay
     return _Layout(score, delimiter, first + sample[at][0], spaced, at > 0)
 
 
-class Table:
+class CsvTable:
     """A delimited file. The constructor reads up to the header and raises DataFileError."""
 
-    def __init__(self, source: Source, options: ReadOptions) -> None:
+    def __init__(self, source: TextSource, options: ReadOptions) -> None:
         self._source = source
         self._options = options
         # The csv module has one limit for the whole process. `_lines` enforces ours.

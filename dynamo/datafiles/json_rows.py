@@ -11,7 +11,7 @@ import msgspec
 
 from dynamo.datafiles import dialects
 from dynamo.datafiles.rows import DataFileError, Row, stop_at, too_long
-from dynamo.datafiles.source import Source, has_invalid_bytes
+from dynamo.datafiles.source import TextSource, has_invalid_bytes
 from dynamo.textfile import BOM
 
 CHUNK = 1 << 16
@@ -36,7 +36,7 @@ _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _delimit = json.JSONDecoder(parse_int=len, parse_float=len, strict=False).raw_decode
 
 
-def _row(source: Source, line: int, text: str) -> Row:
+def _row(source: TextSource, line: int, text: str) -> Row:
     try:
         return Row(line, _decode(text), len(text))
     except msgspec.ValidationError as error:
@@ -61,7 +61,7 @@ def _advice(text: str, error: str) -> str:
     return cause
 
 
-def line_rows(source: Source, limit: int) -> Iterator[Row]:
+def line_rows(source: TextSource, limit: int) -> Iterator[Row]:
     """Read JSON Lines. An invalid line does not affect the others."""
     read, line = source.text.readline, 0
     skipped = ""
@@ -93,7 +93,7 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
     start = match.end()  # of the sibling that may be incomplete
     allowed = limit
     for _ in range(SIBLINGS_MAX):
-        if _is_cut(text[start : start + CHUNK]) and _is_cut(text[start:]):
+        if _is_truncated(text[start : start + CHUNK]) and _is_truncated(text[start:]):
             break
         try:
             end = _delimit(text, start)[1]
@@ -108,7 +108,7 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
     return text, allowed
 
 
-def _is_cut(text: str) -> bool:
+def _is_truncated(text: str) -> bool:
     """Whether text ends within its first JSON value. This builds no objects, so it is cheap."""
     try:
         _skip(text.encode(errors="replace"))
@@ -126,17 +126,17 @@ def is_redis_object(head: str) -> bool:
     try:
         return all(map(dialects.is_redis_entry, _decode(head).values()))
     except (msgspec.DecodeError, RecursionError):
-        return _is_cut(head)
+        return _is_truncated(head)
 
 
-class Document:
+class JsonDocument:
     """Reads the elements of top-level arrays, and any other top-level values.
 
     With `redis`, reads the members of top-level objects instead. `has_more_pages` tells whether
     the last DynamoDB scan stopped before the end of its table.
     """
 
-    def __init__(self, source: Source, limit: int, redis: bool = False) -> None:
+    def __init__(self, source: TextSource, limit: int, redis: bool = False) -> None:
         self.has_more_pages = False
         self._redis = redis
         self._source = source
@@ -196,7 +196,7 @@ class Document:
             except json.JSONDecodeError as error:
                 cut = error.msg.startswith("Unterminated") or len(self._text) - error.pos < 16
                 if cut and self._fill():
-                    while _is_cut(self._text[self._at :]) and self._fill():
+                    while _is_truncated(self._text[self._at :]) and self._fill():
                         pass
                     continue
                 self._advance(error.pos)

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import IO
 
-from dynamo.datafiles.csv_rows import Table
-from dynamo.datafiles.json_rows import SCAN_OUTPUT, Document, is_redis_object, line_rows
+from dynamo.datafiles.csv_rows import CsvTable
+from dynamo.datafiles.json_rows import SCAN_OUTPUT, JsonDocument, is_redis_object, line_rows
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
-from dynamo.datafiles.source import Source
+from dynamo.datafiles.source import TextSource
 
 SAMPLE_LINES = 20
 
@@ -25,20 +25,20 @@ class Records:
     """
 
     def __init__(self, stream: IO[bytes], options: ReadOptions, name: str = "") -> None:
-        source = self._source = Source(stream, options.encoding)
+        source = self._source = TextSource(stream, options.encoding)
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
         redis = options.key in ((), ("key",)) and is_redis_object(source.head)
         self.format = options.format or ("json" if redis else _detect(source.head, name))
         self.is_empty = not source.head.strip()
-        self.table: Table | None = None
+        self.table: CsvTable | None = None
         self._rows: Iterable[Row]
         with self._decoding():
             if self.format == "jsonl":
                 self._rows = line_rows(source, options.record_size_max)
             elif self.format == "json":
-                self._rows = Document(source, options.record_size_max, redis)
+                self._rows = JsonDocument(source, options.record_size_max, redis)
             else:
-                self._rows = self.table = Table(source, options)
+                self._rows = self.table = CsvTable(source, options)
                 self.format = "tsv" if self.table.delimiter == "\t" else "csv"
 
     def __iter__(self) -> Iterator[Row]:
@@ -53,7 +53,7 @@ class Records:
     @property
     def has_more_pages(self) -> bool:
         """Whether the file, once it is read, ends with an unfinished DynamoDB scan."""
-        return isinstance(self._rows, Document) and self._rows.has_more_pages
+        return isinstance(self._rows, JsonDocument) and self._rows.has_more_pages
 
     @contextmanager
     def _decoding(self) -> Iterator[None]:

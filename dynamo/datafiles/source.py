@@ -55,7 +55,7 @@ class _Peeked(io.RawIOBase):
         return len(data)
 
 
-class Source:
+class TextSource:
     """The text of a file. `head` is a copy of its beginning.
 
     Invalid bytes become surrogates in `text`, so that a parser can name their line.
@@ -94,5 +94,5 @@ class Source:
 
 
 def has_invalid_bytes(text: str) -> bool:
-    """Whether text from a `Source` contains bytes that could not be decoded."""
+    """Whether text from a `TextSource` contains bytes that could not be decoded."""
     return not text.isascii() and _UNDECODED.search(text) is not None

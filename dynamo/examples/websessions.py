@@ -26,7 +26,7 @@ Fields = dict[str, tuple[int, Any]]  # name -> (version, value); None marks a re
 App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
 
-def together(siblings: list[Fields]) -> Fields:
+def merge_sessions(siblings: list[Fields]) -> Fields:
     """Merge siblings by keeping the highest version of each field."""
     fields: Fields = {}
     for sibling in siblings:
@@ -45,7 +45,7 @@ class Sessions:
 
     def __init__(self, app: App, kv: dynamo.Bucket[Any], ttl: float = 86_400) -> None:
         self._app = app
-        self._sessions: dynamo.Bucket[Fields] = kv.bucket("sessions", merge=together)
+        self._sessions: dynamo.Bucket[Fields] = kv.bucket("sessions", merge=merge_sessions)
         self._ttl = ttl
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
@@ -53,7 +53,7 @@ class Sessions:
         entry = self._sessions.read(name) if name else None
         if entry is None or not entry.exists:  # ignore unknown ids to prevent session fixation
             entry = self._sessions.read(secrets.token_urlsafe(24))
-        stored = together(entry.siblings)
+        stored = merge_sessions(entry.siblings)
         before = {name: value for name, (_, value) in stored.items() if value is not None}
         environ["session"] = session = deepcopy(before)
 

@@ -21,7 +21,7 @@ from dynamo.client.causality.callers import request as request_scope
 from dynamo.client.errors import DynamoError
 from dynamo.gateway import openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
-from dynamo.gateway.call import Call, Worker
+from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
 from dynamo.web.application import application, bearer_token
 from dynamo.web.responses import HttpError, json_response
@@ -34,7 +34,7 @@ class Gateway(BaseRoute):
     def __init__(
         self, connect: Connect, tokens: Tokens | None = None, hosts: Collection[str] = ()
     ) -> None:
-        self.worker = Worker()
+        self.worker = WorkerState()
         self._clients = Clients(connect, tokens)
         self._authenticated = tokens is not None
         self._document = openapi.document(self._authenticated)
@@ -85,7 +85,7 @@ def _headers(scope: Scope) -> dict[bytes, bytes]:
 
 
 @dataclass(frozen=True)
-class Settings:
+class GatewaySettings:
     """What a worker process needs. `tls` has uvicorn's `ssl_*` options."""
 
     url: str | None

@@ -29,7 +29,7 @@ IN_FLIGHT = 64
 
 async def post(call: Call) -> Response:
     steps = _steps(call.view, (await call.json(schemas.Batch)).operations)
-    run = _Run(call.view, steps)
+    run = _BatchRun(call.view, steps)
     with deadline(limits.WORK_S_MAX):
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
     results = [run.outcomes[index] for index in range(len(steps))]
@@ -80,7 +80,7 @@ def _given(field: T | UnsetType) -> T | None:
     return None if field is UNSET else field
 
 
-class _Run:
+class _BatchRun:
     """Executes steps in concurrent lanes, and limits the size of the values that it returns."""
 
     def __init__(self, view: AsyncBucket[bytes], steps: list[Step]) -> None:

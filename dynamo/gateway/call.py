@@ -19,7 +19,7 @@ from dynamo.web.responses import HttpError
 T = TypeVar("T")
 
 
-class Worker:
+class WorkerState:
     """The state that the requests of one process share."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Call:
 
     def __init__(
         self,
-        worker: Worker,
+        worker: WorkerState,
         client: AsyncClient,
         query: dict[str, Any],
         headers: dict[bytes, bytes],

@@ -10,7 +10,7 @@ import msgspec
 from dynamo.core.version import VERSION
 from dynamo.gateway import schemas, values
 from dynamo.gateway.parameters import NAMES, PARAMETERS
-from dynamo.gateway.routes import OPERATIONS, VALUE, Operation
+from dynamo.gateway.routes import OPERATIONS, VALUE, ApiOperation
 
 Json = dict[str, Any]
 
@@ -71,7 +71,7 @@ def document(authenticated: bool) -> Json:
     }
 
 
-def _operation(operation: Operation) -> Json:
+def _operation(operation: ApiOperation) -> Json:
     is_write = operation.method in ("PUT", "DELETE")
     headers = [*REQUEST_HEADERS][: 3 if is_write else 2 if "wait" in operation.parameters else 0]
     parameters = [
@@ -95,7 +95,7 @@ def _parameter(name: str) -> Json:
     return {"name": name, **place, "description": description, "schema": schema}
 
 
-def _responses(operation: Operation, conditional: bool) -> Json:
+def _responses(operation: ApiOperation, conditional: bool) -> Json:
     is_read = operation.method == "GET"
     impossible = {*(() if operation.request else (408, 415)), *(() if conditional else (412,))}
     responses: Json = {

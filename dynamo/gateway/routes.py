@@ -29,7 +29,7 @@ BUCKET, GROUP = "/v1/buckets/{bucket}", "/v1/buckets/{bucket}/groups/{group}"
 VALUE = bytes  # as a body type: a stored value, in any media type
 
 
-class Operation(NamedTuple):
+class ApiOperation(NamedTuple):
     """One method of one path. `request` and `response` are body types, or None for no body."""
 
     method: str
@@ -47,30 +47,30 @@ _WRITE = (*OPTIONS, "ttl")
 _PAGE = ("prefix", "after", "limit", "values", "r", "timeout")
 # Available in buckets and in groups.
 _COMMON = (
-    Operation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,
+    ApiOperation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,
               (*_WATCH, "format"), None, VALUE),
-    Operation("PUT", "/keys/{key}", "put", "Store a value", keys.put,
+    ApiOperation("PUT", "/keys/{key}", "put", "Store a value", keys.put,
               (*_WRITE, "keep_ttl"), VALUE),
-    Operation("DELETE", "/keys/{key}", "delete", "Delete a key", keys.delete, OPTIONS),
-    Operation("POST", "/batch", "batch", "Read, write and delete many keys", batch.post,
+    ApiOperation("DELETE", "/keys/{key}", "delete", "Delete a key", keys.delete, OPTIONS),
+    ApiOperation("POST", "/batch", "batch", "Read, write and delete many keys", batch.post,
               OPTIONS, schemas.Batch, schemas.Outcomes),
-    Operation("GET", "/counters/{key}", "getCounter", "Read or watch a counter", crdts.get_counter,
+    ApiOperation("GET", "/counters/{key}", "getCounter", "Read or watch a counter", crdts.get_counter,
               _WATCH, None, schemas.CounterValue),
-    Operation("POST", "/counters/{key}", "increment", "Add to a counter", crdts.increment,
+    ApiOperation("POST", "/counters/{key}", "increment", "Add to a counter", crdts.increment,
               _WRITE, schemas.Increment),
-    Operation("GET", "/sets/{key}", "getSet", "Read or watch a set", crdts.get_set,
+    ApiOperation("GET", "/sets/{key}", "getSet", "Read or watch a set", crdts.get_set,
               _WATCH, None, schemas.SetValue),
-    Operation("POST", "/sets/{key}", "updateSet", "Add and remove set elements", crdts.update_set,
+    ApiOperation("POST", "/sets/{key}", "updateSet", "Add and remove set elements", crdts.update_set,
               _WRITE, schemas.SetUpdate),
 )  # fmt: skip
-_SCAN = Operation("GET", "/keys", "list", "List a bucket", pages.scan, _PAGE, None, schemas.Page)
-_RANGE = Operation(
+_SCAN = ApiOperation("GET", "/keys", "list", "List a bucket", pages.scan, _PAGE, None, schemas.Page)
+_RANGE = ApiOperation(
     "GET", "/keys", "range", "Read or watch a group's keys in order", pages.range_,
     (*_PAGE, "start", "stop", "reverse", "key_type", "wait"), None, schemas.Page,
 )  # fmt: skip
 
 
-def _below(root: str, operation: Operation) -> Operation:
+def _below(root: str, operation: ApiOperation) -> ApiOperation:
     path = root + operation.path
     more = [name for name in NAMES if f"{{{name}}}" in path]
     if root == GROUP and "key" in more:
@@ -92,7 +92,7 @@ _BY_PATH = {
 }
 
 
-def match(method: str, raw_path: bytes, raw_query: bytes) -> tuple[Operation, dict[str, Any]]:
+def match(method: str, raw_path: bytes, raw_query: bytes) -> tuple[ApiOperation, dict[str, Any]]:
     """Return a request's operation, and its parameters together with the names in its path."""
     query = split_query(raw_query) if raw_query else {}
     path, names = _split(raw_path)

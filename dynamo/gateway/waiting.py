@@ -62,7 +62,11 @@ async def _wait(
     worker.waits.take()
     worker.requests.release()  # a waiting request does not count as load
     changed = asyncio.create_task(watch())
-    tasks = changed, asyncio.create_task(_left(call)), asyncio.create_task(worker.stopping.wait())
+    tasks = (
+        changed,
+        asyncio.create_task(_disconnected(call)),
+        asyncio.create_task(worker.stopping.wait()),
+    )
     try:
         done, _ = await asyncio.wait(
             tasks, timeout=call.query["wait"], return_when=asyncio.FIRST_COMPLETED
@@ -78,6 +82,6 @@ async def _wait(
         worker.requests.used += 1
 
 
-async def _left(call: Call) -> None:
+async def _disconnected(call: Call) -> None:
     while (await call.receive())["type"] != "http.disconnect":
         pass

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Lifespan
 
-from dynamo.web.guard import NO_ACTIVE_CONTENT, Guard
+from dynamo.web.guard import NO_ACTIVE_CONTENT, BrowserGuard
 from dynamo.web.responses import HttpError
 
 
@@ -30,7 +30,7 @@ def application(
     app.router.redirect_slashes = False
     for kind in (HttpError, HTTPException, Exception):
         app.add_exception_handler(kind, _error_response)
-    return Guard(app, hosts, policy)
+    return BrowserGuard(app, hosts, policy)
 
 
 def bearer_token(request: Request) -> bytes:

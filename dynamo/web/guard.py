@@ -36,7 +36,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-class Guard:
+class BrowserGuard:
     """ASGI middleware. It allows loopback hosts and `hosts`, which may contain `ANY_HOST`."""
 
     def __init__(

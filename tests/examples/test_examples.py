@@ -17,7 +17,7 @@ from dynamo.examples.cache import Cache
 from dynamo.examples.cart import Cart
 from dynamo.examples.features import Features
 from dynamo.examples.limiter import Limiter
-from dynamo.examples.websessions import Browser, Sessions, shop, together
+from dynamo.examples.websessions import Browser, Sessions, merge_sessions, shop
 from dynamo.testing import FakeClient, Ring, check_merge
 from tests.support.pages import DOCS
 
@@ -152,7 +152,7 @@ def test_limiter_returns_its_configured_fallback_when_unavailable() -> None:
 
 def test_session_merge_is_consistent_and_unknown_ids_are_not_adopted() -> None:
     users = [{"user": (1, "ada")}, {"user": (2, None)}, {"user": (2, 7), "theme": (1, "dark")}]
-    check_merge(together, *users, tries=0)
+    check_merge(merge_sessions, *users, tries=0)
     kv = FakeClient()
     server = Sessions(shop, kv)
     thief = Browser()

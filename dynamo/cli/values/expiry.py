@@ -23,11 +23,11 @@ def ttl(shell: Shell, key: SortKey, bucket: str | None) -> int:
 
     The exit code is 4 if the key has no value.
     """
-    left = shell.bucket(bucket).ttl(key)
+    remaining_s = shell.bucket(bucket).ttl(key)
     if shell.json:
-        shell.emit({"key": key_json(key), "ttl": left})
+        shell.emit({"key": key_json(key), "ttl": remaining_s})
     else:
-        shell.print("never" if left is None else str(math.ceil(left)))
+        shell.print("never" if remaining_s is None else str(math.ceil(remaining_s)))
     return exits.OK
 
 

@@ -65,14 +65,14 @@ def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any
     """
     entry = shell.bucket(bucket).read(key, **levels)
     if shell.json:
-        shell.emit(_found(key, entry) | traced(entry.trace))
+        shell.emit(_entry_fields(key, entry) | trace_json(entry.trace))
     elif entry.conflict:
         _list_siblings(shell, key, bucket, entry)
     elif entry.exists:
         _print_value(shell, key, entry.siblings[0], raw)
     else:
-        say_absent(shell, key, bucket)
-    say_steps(shell, entry.trace)
+        print_absent(shell, key, bucket)
+    print_trace(shell, entry.trace)
     if entry.conflict:
         return exits.CONFLICT
     return exits.OK if entry.exists else exits.ABSENT
@@ -98,15 +98,15 @@ def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> i
 
     entry = lenient(shell.bucket(bucket)).read(key, **levels)
     if shell.json:
-        shell.emit(_found(key, entry))
+        shell.emit(_entry_fields(key, entry))
     elif entry.exists:
         _list_siblings(shell, key, bucket, entry)
     else:
-        say_absent(shell, key, bucket)
+        print_absent(shell, key, bucket)
     return exits.OK if entry.exists else exits.ABSENT
 
 
-def _found(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
+def _entry_fields(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
     return {
         "key": key_json(key),
         "exists": entry.exists,
@@ -118,12 +118,12 @@ def _found(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
     }
 
 
-def traced(trace: Trace | None) -> dict[str, Any]:
+def trace_json(trace: Trace | None) -> dict[str, Any]:
     """Return the fields that --explain adds to the JSON output."""
     return {"trace": trace._asdict()} if trace is not None and trace.steps else {}
 
 
-def say_steps(shell: Shell, trace: Trace | None) -> None:
+def print_trace(shell: Shell, trace: Trace | None) -> None:
     """Print the --explain trace to stderr."""
     if trace is not None and trace.steps:
         shell.say(escaped_lines(str(trace)))
@@ -147,7 +147,7 @@ def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
     sys.stdout.buffer.write(value.encode() if isinstance(value, str) else value)
 
 
-def say_absent(shell: Shell, key: SortKey, bucket: str | None) -> None:
+def print_absent(shell: Shell, key: SortKey, bucket: str | None) -> None:
     """Report a missing key on stderr, leaving stdout empty."""
     where = f" in bucket {escaped(bucket)}" if bucket else ""
     shell.say(f"{entry_text(shell.group, key)} has no value{where}.")
@@ -165,7 +165,7 @@ def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[
     shell.print()
     shell.print(show.text(("context ", "dim"), entry.context.to_token()))
     if entry.conflict:
-        shell.say("\n" + ways_out(key, bucket))
+        shell.say("\n" + resolution_commands(key, bucket))
 
 
 def sibling_table(values: list[Any], stamps: list[float]) -> Any:
@@ -182,7 +182,7 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
     return show.table(columns, rows)
 
 
-def ways_out(key: SortKey, bucket: str | None) -> str:
+def resolution_commands(key: SortKey, bucket: str | None) -> str:
     """Suggest commands that resolve a conflict."""
     word = suggest.key(key)
     return (
@@ -192,7 +192,7 @@ def ways_out(key: SortKey, bucket: str | None) -> str:
     )
 
 
-def words(key: str | bytes, bucket: str | None) -> str:
+def key_arguments(key: str | bytes, bucket: str | None) -> str:
     """Format a key and bucket as command-line arguments."""
     word = shell_word(suggest.key(key))
     return f"{word} -b {shell_word(bucket)}" if bucket else word

@@ -11,7 +11,7 @@ import click
 
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, Duration, Shell, command
-from dynamo.cli.values.reading import R, _found
+from dynamo.cli.values.reading import R, _entry_fields
 from dynamo.client.formatting import entry_json, key_text, time_text, value_text
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def watch(
         shell.say("Watching for changes. Press Ctrl-C to stop.")
     for number, entry in enumerate(entries, 1):
         if shell.json:
-            shell.emit(_found(entry.key, entry) | entry_json(entry.group, entry.key))
+            shell.emit(_entry_fields(entry.key, entry) | entry_json(entry.group, entry.key))
         else:
             name = key_text(entry.key, entry.group is not None)
             shell.print(f"{time_text(time.time())}  {name}  {_state(entry)}")

@@ -22,11 +22,11 @@ from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Level, Shell,
 from dynamo.cli.values.reading import (
     EXPLAIN,
     SLOPPY,
-    say_absent,
-    say_steps,
+    print_absent,
+    print_trace,
+    resolution_commands,
     sibling_table,
-    traced,
-    ways_out,
+    trace_json,
 )
 from dynamo.client.formatting import join_words, key_json, key_text, plural, value_json
 from dynamo.core.base.sort_keys import SortKey as Key
@@ -116,8 +116,8 @@ def put(
         raise click.UsageError("--if-match cannot be used with --blind or --context")
     content = parse_value(value, kind)
     context = None if blind else _context(token)
-    place = _strict(shell, bucket)
-    return _write(shell, key, bucket, lambda: place.put(key, content, context=context, **levels))
+    view = _strict(shell, bucket)
+    return _write(shell, key, bucket, lambda: view.put(key, content, context=context, **levels))
 
 
 @command(
@@ -144,8 +144,8 @@ def delete(shell: Shell, key: Key, bucket: str | None, token: str | None, **leve
     if levels["if_match"] is not None and token is not None:
         raise click.UsageError("--if-match cannot be used with --context")
     context = _context(token)
-    place = _strict(shell, bucket)
-    return _write(shell, key, bucket, lambda: place.delete(key, context=context, **levels))
+    view = _strict(shell, bucket)
+    return _write(shell, key, bucket, lambda: view.delete(key, context=context, **levels))
 
 
 @command(examples="dynamo add job:7 started --ttl 10m")
@@ -176,8 +176,8 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
     """Return a bucket whose writes raise on siblings, so that the user can choose."""
     from dynamo.client import merge
 
-    place = shell.bucket(bucket)
-    strict = place.bucket(place.name, merge=merge.raise_)
+    view = shell.bucket(bucket)
+    strict = view.bucket(view.name, merge=merge.raise_)
     return strict if shell.group is None else strict.group(shell.group)
 
 
@@ -223,19 +223,19 @@ def resolve(
         raise click.UsageError("give either --pick N or --value VALUE")
     from dynamo.client.api.raw import Raw, lenient
 
-    place = lenient(shell.bucket(bucket))
+    view = lenient(shell.bucket(bucket))
     context = None if token is None else _context(token)
     if pick is not None:
-        entry, values = Raw(place).entry(key)
+        entry, values = Raw(view).entry(key)
         _check_pick(key, bucket, entry, pick, context)
         if len(entry.siblings) < 2:
             return _nothing_to_resolve(shell, key, bucket, entry)
-        write = partial(Raw(place, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
+        write = partial(Raw(view, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
     else:
         content = parse_value(value or "", kind)
-        context = context or place.read(key).context
-        write = partial(Raw(place, **levels).resolve, key, content, context)
-    return _write(shell, key, bucket, write, beside=exits.CONFLICT)
+        context = context or view.read(key).context
+        write = partial(Raw(view, **levels).resolve, key, content, context)
+    return _write(shell, key, bucket, write, siblings_code=exits.CONFLICT)
 
 
 def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, context: Any) -> None:
@@ -247,8 +247,8 @@ def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, cont
             hint=f"List the siblings again: {suggest.command('siblings', suggest.key(key))}",
         )
     if entry.siblings and pick > len(entry.siblings):
-        held = plural(len(entry.siblings), "value")
-        raise click.BadParameter(f"{name} has only {held}", param_hint="'--pick'")
+        count = plural(len(entry.siblings), "value")
+        raise click.BadParameter(f"{name} has only {count}", param_hint="'--pick'")
 
 
 def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry[Any]) -> int:
@@ -257,7 +257,7 @@ def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry
     elif entry.exists:
         shell.say(f"{key_text(key)} has one value: there is nothing to resolve.")
     else:
-        say_absent(shell, key, bucket)
+        print_absent(shell, key, bucket)
     return exits.OK if entry.exists else exits.ABSENT
 
 
@@ -310,32 +310,32 @@ def _write(
     key: Key,
     bucket: str | None,
     write: Callable[[], Written],
-    beside: int = exits.OK,
+    siblings_code: int = exits.OK,
 ) -> int:
-    """Perform a write and report it. `beside` is the exit code to use if siblings remain."""
+    """Perform a write and report it. `siblings_code` is the exit code to use if siblings remain."""
     from dynamo.client.errors import ConflictError
 
     try:
         written = write()
     except ConflictError as conflict:
-        return _tell_conflict(shell, key, bucket, conflict)
+        return _report_conflict(shell, key, bucket, conflict)
     token = written.context.to_token() if written.context is not None else None
     if shell.json:
         siblings = [value_json(value) for value in written.siblings]
         shell.emit(
             _result(key, token, written.acked_by, written.stand_ins)
             | {"siblings": siblings}
-            | traced(written.trace)
+            | trace_json(written.trace)
         )
     else:
-        shell.print(_where(written))
+        shell.print(_acknowledgements(written))
         if written.siblings:
             shell.say(
                 f"The key now has {len(written.siblings)} siblings: "
                 f"{suggest.command('siblings', suggest.key(key))}"
             )
-        say_steps(shell, written.trace)
-    return beside if written.siblings else exits.OK
+        print_trace(shell, written.trace)
+    return siblings_code if written.siblings else exits.OK
 
 
 def _result(
@@ -349,9 +349,9 @@ def _result(
     }
 
 
-def _where(written: Written) -> str:
-    owners = [name for name in written.acked_by if name not in written.stand_ins]
-    parts = [f"acknowledged by {join_words(owners)}"] if owners else []
+def _acknowledgements(written: Written) -> str:
+    primaries = [name for name in written.acked_by if name not in written.stand_ins]
+    parts = [f"acknowledged by {join_words(primaries)}"] if primaries else []
     parts += [
         f"{name} is the fallback for {hint_target}"
         for name, hint_target in written.stand_ins.items()
@@ -360,15 +360,15 @@ def _where(written: Written) -> str:
     return f"{text[:1].upper()}{text[1:]}."
 
 
-def _tell_conflict(shell: Shell, key: Key, bucket: str | None, conflict: ConflictError) -> int:
+def _report_conflict(shell: Shell, key: Key, bucket: str | None, conflict: ConflictError) -> int:
     """Report a write rejected because of siblings, and suggest how to resolve them."""
     code = exits.of_error(conflict)
-    many = len(conflict.siblings)
+    count = len(conflict.siblings)
     if shell.json:
         shell.fail(
             conflict,
             {
-                "message": f"{many} concurrent values, which this command has not seen",
+                "message": f"{count} concurrent values, which this command has not seen",
                 "key": key_json(key),
                 "siblings": [value_json(value) for value in conflict.siblings],
                 "context": conflict.context.to_token(),
@@ -377,9 +377,9 @@ def _tell_conflict(shell: Shell, key: Key, bucket: str | None, conflict: Conflic
         return code
     done = "The first attempt may have been applied." if conflict.maybe_applied else ""
     shell.say(
-        f"{key_text(key)} has {many} concurrent values, which this command has not seen. "
+        f"{key_text(key)} has {count} concurrent values, which this command has not seen. "
         f"{done or 'Nothing was written.'}\n"
     )
     shell.say(sibling_table(conflict.siblings, []))
-    shell.say("\n" + ways_out(key, bucket))
+    shell.say("\n" + resolution_commands(key, bucket))
     return code
