@@ -23,11 +23,11 @@ from dynamo.bench.results import hdr, oplog, page
 from dynamo.bench.results.report import Report, run_report
 from dynamo.bench.results.summary import Json
 from dynamo.bench.workloads.files import load
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 from dynamo.cli import benchview
 from dynamo.demo.signals import Stops
 
-FINE, WRONG, USAGE, NOT_VALID = 0, 1, 2, 5
+OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 # Each suite has a `Config` dataclass, `run(config, progress)` and `report(result)`.
 SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
@@ -42,18 +42,18 @@ def main(argv: list[str] | None = None) -> int:
     try:
         with Stops():
             return command(options)
-    except Corrupt as error:
+    except CorruptValue as error:
         print(f"FAIL: wrong data: {error}", file=sys.stderr)
-        return WRONG
+        return FAILED
     except (ValueError, WorkerFailed, DynamoError) as error:
         print(f"error: {error}", file=sys.stderr)
-        return USAGE if isinstance(error, ValueError | WorkerFailed) else WRONG
+        return USAGE if isinstance(error, ValueError | WorkerFailed) else FAILED
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         return 130
     except BrokenPipeError:  # as in `python -m bench list | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return FINE
+        return OK
 
 
 def _measure(options: Namespace) -> int:
@@ -85,13 +85,13 @@ def _measure(options: Namespace) -> int:
     else:
         _print([result])
     codes = {_exit_code(each) for each in files.flatten([result])}
-    return WRONG if WRONG in codes else max(codes)
+    return FAILED if FAILED in codes else max(codes)
 
 
 def _exit_code(result: Json) -> int:
     if "verdict" in result:
-        return {"pass": FINE, "fail": WRONG, "inconclusive": NOT_VALID}[result["verdict"]]
-    return WRONG if not result["good"] else FINE if result["valid"] else NOT_VALID
+        return {"pass": OK, "fail": FAILED, "inconclusive": NOT_VALID}[result["verdict"]]
+    return FAILED if not result["good"] else OK if result["valid"] else NOT_VALID
 
 
 def _run(options: Namespace, progress: Progress) -> Json:
@@ -130,7 +130,7 @@ def _report(options: Namespace) -> int:
     _print(results)
     hdr.require("hdrh", "matplotlib")
     print(*_write_page(results, options.out, options.png), sep="\n")
-    return FINE
+    return OK
 
 
 def _verify(options: Namespace) -> int:
@@ -143,12 +143,12 @@ def _verify(options: Namespace) -> int:
             benchview.print_report(Report(path, [(good, text)], [table], []))
     if options.json:
         print(json.dumps(results, indent=2))
-    return FINE if all(each["good"] for each in results.values()) else WRONG
+    return OK if all(each["good"] for each in results.values()) else FAILED
 
 
 def _list(options: Namespace) -> int:
     print(json.dumps(listing.everything(), indent=2) if options.json else listing.text())
-    return FINE
+    return OK
 
 
 if __name__ == "__main__":

@@ -13,14 +13,14 @@ from time import thread_time
 from typing import NamedTuple
 
 from bench.micro import components as micro
-from bench.micro.components import BATCH, Trio, timed
+from bench.micro.components import BATCH, InProcessRing, timed
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 
 SECONDS = 0.3
 ATTEMPTS = 3
-PIECE_SECONDS = 0.05
-PIECE_LIMIT = 3.0
+COMPONENT_SECONDS = 0.05
+COMPONENT_LIMIT = 3.0
 
 
 class Ratio(NamedTuple):
@@ -46,26 +46,26 @@ def reference_us() -> float:
 
 def batching() -> float:
     """A put in a batch must cost less than a single put."""
-    alone, many = Trio(), Trio()
+    alone, many = InProcessRing(), InProcessRing()
     return _best_us(lambda: many.put(BATCH, same=False), BATCH) / _best_us(
         lambda: alone.put(1, same=False)
     )
 
 
 def put_cost() -> float:
-    trio = Trio()
+    trio = InProcessRing()
     return _best_us(lambda: trio.put(BATCH, same=False), BATCH) / reference_us()
 
 
 def get_cost() -> float:
-    trio = Trio()
+    trio = InProcessRing()
     trio.put(BATCH, same=True)
     return _best_us(lambda: trio.get(BATCH), BATCH) / reference_us()
 
 
 def growth() -> float:
     """A get must cost the same with 30,000 keys in the ring as with 64."""
-    small, large = Trio(), Trio()
+    small, large = InProcessRing(), InProcessRing()
     small.put(BATCH, same=True)
     for _ in range(30_000 // BATCH):
         large.put(BATCH, same=False)
@@ -80,20 +80,20 @@ RATIOS = (
 )
 
 
-def pieces() -> list[Ratio]:
+def component_ratios() -> list[Ratio]:
     """Compare each component with its baseline, relative to the yardstick."""
     before = micro.baseline()
     return [
-        Ratio(f"{name} / baseline", PIECE_LIMIT, _against(before[name], call, per_call))
-        for name, per_call, call in micro.pieces()
+        Ratio(f"{name} / baseline", COMPONENT_LIMIT, _against(before[name], call, per_call))
+        for name, per_call, call in micro.all_cases()
         if name in before
     ]
 
 
 def _against(before: float, call: Callable[[], object], per_call: int) -> Callable[[], float]:
     def measure() -> float:
-        unit = micro.yardstick_us(PIECE_SECONDS, thread_time)
-        return timed(call, per_call, PIECE_SECONDS, thread_time)["best_us"] / unit / before
+        unit = micro.reference_us(COMPONENT_SECONDS, thread_time)
+        return timed(call, per_call, COMPONENT_SECONDS, thread_time)["best_us"] / unit / before
 
     return measure
 
@@ -110,7 +110,7 @@ def verdict(ratio: Ratio) -> tuple[float, bool]:
 
 def main() -> int:
     failed = False
-    for ratio in (*RATIOS, *pieces()):
+    for ratio in (*RATIOS, *component_ratios()):
         lowest, over = verdict(ratio)
         failed |= over
         print(f"{ratio.name:54} {lowest:7.2f}  limit {ratio.limit:g}{'  OVER' if over else ''}")

@@ -73,8 +73,8 @@ def start_all(ring: Ring) -> None:
 
 def is_rebuilding(ring: Ring) -> bool:
     """Return whether any node is still rebuilding its Merkle trees."""
-    answers = status(ring, "roots").values()
-    return len(answers) < len(ring.nodes) or any(answer["unknown"] for answer in answers)
+    replies = status(ring, "roots").values()
+    return len(replies) < len(ring.nodes) or any(reply["unknown"] for reply in replies)
 
 
 def await_trees(ring: Ring) -> None:

@@ -17,7 +17,7 @@ from dynamo.core.cluster import planner
 from dynamo.embedded.ring import Ring
 from dynamo.net.addresses import Address
 
-EVERY_S, ASK_S = 0.5, 2.0
+EVERY_S, QUERY_TIMEOUT_S = 0.5, 2.0
 COUNTERS = (
     *("read_repairs", "read_repairs_own", "conflicts", "hints_created", "hints_delivered"),
     *("stood_in", "hedged", "overloaded", "exchange_pages", "exchange_pulled", "exchange_pushed"),
@@ -33,7 +33,7 @@ def pids_of(ring: Ring) -> list[int]:
 
 
 def status(ring: Ring, what: str = "status") -> dict[str, Json]:
-    return AdminTransport().status(addresses_of(ring), what, ASK_S)
+    return AdminTransport().status(addresses_of(ring), what, QUERY_TIMEOUT_S)
 
 
 def owners_of(ring: Ring) -> list[tuple[str, ...]]:
@@ -53,19 +53,19 @@ def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
 
     def sample() -> None:
         while not stop.wait(EVERY_S):
-            answers = admin.status(nodes, "status", ask_s).values()
+            replies = admin.status(nodes, "status", ask_s).values()
             point = {
                 "at_s": round(time.monotonic() - start, 2),
-                "answering": len(answers),
+                "answering": len(replies),
                 "memory_mb": max(memory_mb(pids), default=0.0),
-                "dead": sum(list(a["peers"].values()).count("down") for a in answers),
-                "hints": sum(sum(a["hints"].values()) for a in answers),
-                "pending": sum(a["pending"] for a in answers),
+                "dead": sum(list(a["peers"].values()).count("down") for a in replies),
+                "hints": sum(sum(a["hints"].values()) for a in replies),
+                "pending": sum(a["pending"] for a in replies),
             }
             metrics["samples"].append(point)
 
     def counters() -> Counter[tuple[str, str]]:
-        stats = {node: answer["stats"] for node, answer in status(ring).items()}
+        stats = {node: reply["stats"] for node, reply in status(ring).items()}
         return Counter({(node, n): stats[node].get(n, 0) for node in stats for n in COUNTERS})
 
     before, thread = counters(), threading.Thread(target=sample, daemon=True)

@@ -30,25 +30,27 @@ DURABILITY = {
 
 
 @dataclass
-class Running:
+class RunningStore:
     """A store that has been started."""
 
     spec: Spec
-    promise: str  # what an acknowledged write guarantees
+    guarantee: str  # what an acknowledged write guarantees
     any_replica: Spec = field(default_factory=dict)  # driver options for possibly stale reads
     pids: list[int] = field(default_factory=list)
     ring: Ring | None = None
 
 
-class Store(Protocol):
+class StoreLauncher(Protocol):
     def missing(self) -> str:
         """Return installation instructions, or "" if the store is installed."""
 
-    def start(self, nodes: int, durability: str, options: Json) -> AbstractContextManager[Running]:
+    def start(
+        self, nodes: int, durability: str, options: Json
+    ) -> AbstractContextManager[RunningStore]:
         """Run an empty store on loopback."""
 
 
-def store(name: str) -> Store:
+def store(name: str) -> StoreLauncher:
     if name not in STORES:
         raise ValueError(f"unknown store {name!r}: use {', '.join(STORES)}")
     return resolve_name(STORES[name])()
@@ -59,18 +61,18 @@ class Dynamo:
         return ""
 
     @contextmanager
-    def start(self, nodes: int, durability: str, options: Json) -> Iterator[Running]:
+    def start(self, nodes: int, durability: str, options: Json) -> Iterator[RunningStore]:
         levels = {name: options[name] for name in ("r", "w") if options.get(name)}
         knobs = options.get("knobs", {})
         client = levels | {"bucket": "default", "key": "", "timeout": options["timeout_s"]}
         with dynamo.local(nodes=nodes, durability=durability, **knobs) as ring:
             spec = DynamoDriver.spec(url=ring.url, **client)
-            yield Running(
-                spec, promise(nodes, durability, knobs | levels), {"r": 1}, pids_of(ring), ring
+            yield RunningStore(
+                spec, guarantee(nodes, durability, knobs | levels), {"r": 1}, pids_of(ring), ring
             )
 
 
-def promise(nodes: int, durability: str, settings: Json) -> str:
+def guarantee(nodes: int, durability: str, settings: Json) -> str:
     n = min(nodes, settings.get("n", 3))
     w, r = (settings.get(name) or n // 2 + 1 for name in ("w", "r"))
     return f"{DURABILITY[durability]} on {w} of {n} replicas; reads from {r}; siblings are kept"

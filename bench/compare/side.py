@@ -48,11 +48,11 @@ async def measure_ring(
 
 
 def measure_components(only: str, seconds: float) -> None:
-    from bench.micro.components import on_disk, pieces, timed
+    from bench.micro.components import all_cases, on_disk, timed
 
     send(dynamo.__file__)
     for _ in sys.stdin:
-        chosen = [piece for piece in pieces() if only in piece[0] and not on_disk(piece[0])]
+        chosen = [piece for piece in all_cases() if only in piece[0] and not on_disk(piece[0])]
         each_s = seconds / max(1, len(chosen))
         send({f"{name} us": timed(f, n, each_s, thread_time)["best_us"] for name, n, f in chosen})
 

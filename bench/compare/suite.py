@@ -61,7 +61,7 @@ def run(config: Config, progress: Progress) -> Json:
             samples = alternate(a, b, config.pairs, progress)
         about += " slowed by {plant:.1%}" * bool(config.plant) + "; {pairs} pairs of {seconds:g} s"
         about += "; {durability}, {in_flight} in flight, {size} B" * (config.what == "ring")
-    tests = judge(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
+    tests = evaluate(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
     return document("compare", config, about=about.format(**vars(config)), **tests)
 
 
@@ -135,7 +135,7 @@ def _metrics(repeat: Json) -> dict[str, float]:
     return metrics | ({"cpu_us": repeat["cpu"]["us_per_op"]} if repeat.get("cpu") else {})
 
 
-def judge(a: Samples, b: Samples, *, relevant: float, paired: bool) -> Json:
+def evaluate(a: Samples, b: Samples, *, relevant: float, paired: bool) -> Json:
     """Test each metric, and summarize the tests."""
     names = [name for name in a[0] if all(row.get(name, 0) > 0 for row in (*a, *b))]
     if not names:

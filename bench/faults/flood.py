@@ -39,7 +39,7 @@ NICE = 10
 
 
 @dataclass
-class Plan:
+class FloodPlan:
     """The load of one process. Each step is (seconds, operations per second)."""
 
     seeds: list[str]
@@ -88,7 +88,7 @@ class TimedEngine(Engine):
 class Flood:
     """The load of one process."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: FloodPlan) -> None:
         self.plan = plan
         self.rng = random.Random(plan.seed)
         self.rows: dict[int, Row] = {}
@@ -135,9 +135,9 @@ class Flood:
             address = self._fds.get(descriptor)
             while address is not None and self.wires.arrived(address):
                 pass
-        self._note()
+        self._record()
 
-    def _note(self) -> None:
+    def _record(self) -> None:
         row = self._row()
         row.refused_ms.update(self.session.refusals)
         self.session.refusals.clear()
@@ -185,7 +185,7 @@ class Flood:
 
 
 @contextmanager
-def spawn(plan: Plan) -> Iterator[subprocess.Popen[bytes]]:
+def spawn(plan: FloodPlan) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", __name__, json.dumps(vars(plan))]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, process_group=0) as process:
         try:
@@ -196,7 +196,7 @@ def spawn(plan: Plan) -> Iterator[subprocess.Popen[bytes]]:
 
 def main() -> None:
     os.nice(NICE)
-    flood = Flood(Plan(**json.loads(sys.argv[1])))
+    flood = Flood(FloodPlan(**json.loads(sys.argv[1])))
     flood.run()
     rows = {at: vars(row) for at, row in flood.rows.items()}
     print(json.dumps({"rows": rows, "stats": dict(flood.session.stats)}), flush=True)

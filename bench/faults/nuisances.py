@@ -20,7 +20,7 @@ from contextlib import suppress
 import zmq
 
 from bench.common.monitor import addresses_of
-from bench.faults.flood import NICE, Plan, spawn
+from bench.faults.flood import NICE, FloodPlan, spawn
 from dynamo.embedded.ring import Ring
 
 IDLE = 1_000
@@ -100,7 +100,7 @@ class Nuisances:
     def _stall_client(self) -> None:
         seeds = [f"{host}:{port}" for host, port in self._addresses]
         steps = [(10 * CLIENT_S, CLIENT_RATE)]
-        plan = Plan(seeds, time.monotonic(), steps, reads=1.0, seed=99)
+        plan = FloodPlan(seeds, time.monotonic(), steps, reads=1.0, seed=99)
         with spawn(plan) as client:
             self._stop.wait(CLIENT_S)
             client.send_signal(signal.SIGSTOP)

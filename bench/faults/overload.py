@@ -14,8 +14,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
 import dynamo
-from bench.common.monitor import ASK_S, addresses_of, monitoring
-from bench.faults.flood import BIN_S, Plan, Row, spawn
+from bench.common.monitor import QUERY_TIMEOUT_S, addresses_of, monitoring
+from bench.faults.flood import BIN_S, FloodPlan, Row, spawn
 from bench.faults.nuisances import Nuisances
 from bench.faults.traffic import COLUMNS
 from dynamo.bench.engine.pool import Progress
@@ -58,7 +58,7 @@ def offer(
     """Offer the load steps from `began`, call `during`, and return each process's log."""
     seeds = [str(address) for address in addresses_of(ring).values()]
     shares = [(seconds, rate / config.processes) for seconds, rate in steps]
-    plan = Plan(seeds, began, shares, timeout_ms=int(config.timeout_s * 1_000))
+    plan = FloodPlan(seeds, began, shares, timeout_ms=int(config.timeout_s * 1_000))
     with ExitStack() as stack:
         plans = (replace(plan, seed=number + 1) for number in range(config.processes))
         floods = [stack.enter_context(spawn(each)) for each in plans]
@@ -132,9 +132,9 @@ def run(config: Config, progress: Progress) -> Json:
         rate, began = float(config.capacity or measured["peak"]), time.monotonic() + LEAD_S
         phases = [(config.calm_s, rate / 2), (config.seconds, rate * config.times)]
         phases.append((3 * config.calm_s, rate / 2))
-        with monitoring(ring, began, ASK_S) as nodes:
+        with monitoring(ring, began, QUERY_TIMEOUT_S) as nodes:
             logs = offer(ring, config, began, phases, overload)
-    measured |= _figures(phases, logs, nodes["samples"])
+    measured |= _metrics(phases, logs, nodes["samples"])
     about = f"{config.nodes} nodes, rate limit {config.capacity or 'off'}; "
     about += f"{rate * config.times:,.0f} ops/s offered for {config.seconds:g} s"
     valid = measured["load"]["unsent"] <= 0.1 * measured["load"]["due"] or not limit
@@ -151,7 +151,7 @@ def _means(rows: dict[int, Row], steps: list[Step]) -> list[Json]:
     return means
 
 
-def _figures(phases: list[Step], logs: list[Json], points: list[Json]) -> Json:
+def _metrics(phases: list[Step], logs: list[Json], points: list[Json]) -> Json:
     rows = rows_of(logs)
     before, load, after = _means(rows, phases)
     start_s = phases[0][0]

@@ -127,9 +127,9 @@ async def _half_cpu_rate(traffic: Traffic, capacity: float) -> float:
 
 def _exchanged(ring: Ring, before: dict[str, int]) -> dict[str, int]:
     """Return the increase of the anti-entropy counters of all nodes."""
-    answers = status(ring, "repair").values()
+    replies = status(ring, "repair").values()
     names = ("bytes", "compare_bytes", "pulled", "pushed", "leaves")
-    return {name: sum(a.get(name, 0) for a in answers) - before.get(name, 0) for name in names}
+    return {name: sum(a.get(name, 0) for a in replies) - before.get(name, 0) for name in names}
 
 
 def _idle(ring: Ring, seconds: float) -> dict[str, float]:
@@ -138,7 +138,7 @@ def _idle(ring: Ring, seconds: float) -> dict[str, float]:
     before = {pid: cpu_seconds(pid) for pid in pids_of(ring)}
     time.sleep(seconds)
     used = max(cpu_seconds(pid) - then for pid, then in before.items())
-    oldest_ms = max(answer["oldest_ms"] for answer in status(ring, "repair").values())
+    oldest_ms = max(reply["oldest_ms"] for reply in status(ring, "repair").values())
     return {"cpu": round(used / seconds, 4), "oldest_s": round(oldest_ms / 1000, 1)}
 
 

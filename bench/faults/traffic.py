@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager
 
 import dynamo
 from bench.common.bulk import key_of
-from dynamo.bench.engine.loops import ERROR, OK, Load, Ops
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.loops import ERROR, OK, LoadLoop, OpLog
+from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.results.summary import Json, tally
 from dynamo.bench.workloads.definition import KINDS
@@ -30,7 +30,7 @@ class Traffic:
     def __init__(self, kv: dynamo.AsyncClient, keys: int, size: int, timeout_s: float) -> None:
         self._kv, self._keys, self._value, self._timeout_s = kv, keys, b"w" * size, timeout_s
         self._rng = random.Random(1)
-        self.began, self.ops = time.monotonic(), Ops()
+        self.began, self.ops = time.monotonic(), OpLog()
         self.marks: list[Json] = []
 
     def mark(self, event: str) -> float:
@@ -46,8 +46,8 @@ class Traffic:
             return ERROR
         return OK
 
-    def _load(self) -> Load:
-        return Load(self._execute, lambda: self._rng.choice((READ, UPDATE)), self._timeout_s)
+    def _load(self) -> LoadLoop:
+        return LoadLoop(self._execute, lambda: self._rng.choice((READ, UPDATE)), self._timeout_s)
 
     async def capacity(self, seconds: float) -> float:
         """Return the throughput of a closed loop."""
@@ -73,7 +73,7 @@ class Traffic:
 
     def between(self, start_s: float, end_s: float, intervals: int = 1) -> list[Json]:
         """Summarize the operations that were due in each interval of a period."""
-        period = Settings(seconds=max(end_s - start_s, 0.01), timeout_s=self._timeout_s)
+        period = LoadSettings(seconds=max(end_s - start_s, 0.01), timeout_s=self._timeout_s)
         summaries = []
         for each in tally([self.ops], self.began + start_s, period, intervals)["all"]:
             times = Latencies.of(each.response).percentiles()

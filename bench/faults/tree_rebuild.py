@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from bench.common.bulk import await_trees, is_rebuilding
-from bench.common.monitor import ASK_S, addresses_of
+from bench.common.monitor import QUERY_TIMEOUT_S, addresses_of
 from bench.faults.traffic import Traffic
 from dynamo.admin.transport import AdminTransport
 from dynamo.core.admin.repair import RATE_MIN
@@ -40,7 +40,7 @@ async def measure(ring: Ring, traffic: Traffic) -> dict[str, int]:
 def _set_rate(ring: Ring, rate: int) -> None:
     for name, address in addresses_of(ring).items():
         done = AdminTransport().change(
-            address, "repair", {"do": "rate", "bytes_per_s": rate}, ASK_S
+            address, "repair", {"do": "rate", "bytes_per_s": rate}, QUERY_TIMEOUT_S
         )
         if done is None or not done[0]:
             raise TimeoutError(f"could not set the repair rate of {name}")

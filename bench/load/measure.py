@@ -11,15 +11,15 @@ from dataclasses import dataclass, field, replace
 import dynamo
 from bench.common.machine import Usage, memory_mb
 from bench.common.monitor import addresses_of, monitoring
-from bench.common.stores import Running, store
+from bench.common.stores import RunningStore, store
 from bench.faults import timeline
-from dynamo.bench.engine.check import Findings, check
-from dynamo.bench.engine.drivers import Driver, Fields, Spec
+from dynamo.bench.engine.check import CheckResult, check
+from dynamo.bench.engine.drivers import Fields, Spec, StoreDriver
 from dynamo.bench.engine.executor import Executor
 from dynamo.bench.engine.history import History
-from dynamo.bench.engine.loops import Load, run_interruptible
+from dynamo.bench.engine.loops import LoadLoop, run_interruptible
 from dynamo.bench.engine.pool import Progress, workers
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results.summary import Json, summarize
 from dynamo.bench.workloads.definition import Workload
 
@@ -29,7 +29,7 @@ NOOP_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
-class Setup(Settings):
+class Setup(LoadSettings):
     """Everything about a run except its workload."""
 
     store: str = "dynamo"
@@ -58,7 +58,7 @@ class Setup(Settings):
         ) + "".join(f"; {name}={value}" for name, value in settings.items())
 
 
-class Noop(Driver):
+class Noop(StoreDriver):
     """A dict that takes one turn of the event loop per operation."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Noop(Driver):
 def noop_rate(workload: Workload) -> float:
     """Return the operations per CPU second that one worker generates without a store."""
     executor, began = Executor(workload, Noop(), 0, 0), time.thread_time()
-    ops = run_interruptible(Load(executor.execute, executor.choose).closed(64, NOOP_SECONDS))
+    ops = run_interruptible(LoadLoop(executor.execute, executor.choose).closed(64, NOOP_SECONDS))
     return len(ops) / (time.thread_time() - began)
 
 
@@ -98,7 +98,7 @@ def started(setup: Setup, noop_ops_s: float, label: str, progress: Progress) -> 
 class Trial:
     """Measurements on one running store, followed by one check of all its data."""
 
-    running: Running
+    running: RunningStore
     noop_ops_s: float
     progress: Progress
     history: History = field(default_factory=History)
@@ -150,6 +150,6 @@ class Trial:
             try:
                 self.running.ring.wait_converged(timeout=CONVERGE_S)
             except dynamo.NotConverged as error:
-                return Findings(lost=[str(error)]).to_json()
+                return CheckResult(lost=[str(error)]).to_json()
         took = {"replicas_agreed_after_s": round(time.monotonic() - began, 3)}
         return check(spec, workload, self.history, self.progress, keys_max).to_json() | took

@@ -13,17 +13,17 @@ from statistics import median
 
 import dynamo
 from bench.common.machine import Usage
-from dynamo.bench.engine.loops import OK, Load, run_interruptible
+from dynamo.bench.engine.loops import OK, LoadLoop, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.results.report import Report, Table, compose, digits, others_busy
 from dynamo.bench.results.summary import Json, spread
 from dynamo.bench.results.validity import BUSY_MAX
-from dynamo.bench.workloads.values import Corrupt, value_of
+from dynamo.bench.workloads.values import CorruptValue, value_of
 
 WARM_UP_SHARE, WARM_UP_OPS_MIN = 0.2, 200
-Figures = dict[str, float]
+Metrics = dict[str, float]
 
 
 @dataclass(frozen=True)
@@ -37,13 +37,13 @@ class Config:
     repeats: int = 3
 
 
-async def phase(execute: Callable[[int], Awaitable[int]], config: Config) -> Figures:
+async def phase(execute: Callable[[int], Awaitable[int]], config: Config) -> Metrics:
     """Warm up, then measure one type of operation. Any error aborts the run."""
     seconds, total = config.seconds or math.inf, config.ops or 0
     warm_up = total and max(WARM_UP_OPS_MIN, int(total * WARM_UP_SHARE))
-    await Load(execute).closed(config.in_flight, seconds * WARM_UP_SHARE, warm_up)
+    await LoadLoop(execute).closed(config.in_flight, seconds * WARM_UP_SHARE, warm_up)
     before = Usage.now()
-    ops = await Load(execute).closed(config.in_flight, seconds, total)
+    ops = await LoadLoop(execute).closed(config.in_flight, seconds, total)
     used = Usage.now().since(before)
     return {
         "ops": len(ops),
@@ -68,7 +68,7 @@ async def puts_and_gets(kv: dynamo.AsyncClient, config: Config, prefix: str = "b
     async def get(_: int) -> int:
         number = next(numbers)
         if (value := await kv.get(f"{prefix}-{number}")) != value_of(number, 0, 0, config.size):
-            raise Corrupt(f"{prefix}-{number} holds {value!r:.60}")
+            raise CorruptValue(f"{prefix}-{number} holds {value!r:.60}")
         return OK
 
     numbers = count()
@@ -77,7 +77,7 @@ async def puts_and_gets(kv: dynamo.AsyncClient, config: Config, prefix: str = "b
     return {"put": puts, "get": await phase(get, config)}
 
 
-def medians(repeats: Sequence[Figures]) -> Figures:
+def medians(repeats: Sequence[Metrics]) -> Metrics:
     """Combine repeats. The maximum latency is kept, since a median would hide a stall."""
     combined = {name: round(median(each[name] for each in repeats), 3) for name in repeats[0]}
     longest = max(each["max_ms"] for each in repeats)

@@ -24,7 +24,7 @@ def run(setup: Setup, workload: Workload, progress: Progress) -> Json:
             repeat |= {"check": trial.check(workload), "balance": balance(trial.running.ring)}
             repeats.append(repeat)
     result = run_document(setup, workload, repeats, setup.describe())
-    result["promise"] = trial.running.promise
+    result["promise"] = trial.running.guarantee
     return goal.conclude(result) if setup.p99_s else result
 
 

@@ -51,7 +51,7 @@ def run(setup: Setup, workload: Workload, loads: list[float], progress: Progress
     return document(
         "sweep",
         setup,
-        promise=trial.running.promise,
+        promise=trial.running.guarantee,
         about=replace(setup, repeats=len(steps)).describe(f"{loads[0]:,.0f} to {loads[-1]:,.0f}"),
         workload=workload.to_json(),
         steps=steps,

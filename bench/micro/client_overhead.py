@@ -30,7 +30,7 @@ from dynamo.core.cluster import ring
 KEYS = 1_000
 SIZE = 100
 IN_FLIGHT = 64
-ANSWER_MS = 5_000
+REPLY_TIMEOUT_MS = 5_000
 
 ONE_GOAL = 1.3  # relative to the raw latency
 MANY_GOAL = 0.8  # relative to the raw throughput
@@ -50,18 +50,18 @@ class BareSockets:
 
     def __init__(self, addresses: list[str]) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._sockets = [self._dial(address) for address in addresses]
+        self._sockets = [self._connect(address) for address in addresses]
         self._tag, self._version = bytes(8), 0
         self._numbers = count(1)
-        self._send(self._sockets[0], [m.Ring(0, ANSWER_MS, 0)])
+        self._send(self._sockets[0], [m.Ring(0, REPLY_TIMEOUT_MS, 0)])
         frame = self._sockets[0].recv()
         self._tag = frames.frame_tag(frame)
         self._version = frames.decode_frame(frame, b"", m.TO_CLIENT)[3][0].version
 
     def read(self) -> None:
         """Read one key from the first node."""
-        self._ask(self._sockets[0], 1)
-        self._take(self._sockets[0])
+        self._request(self._sockets[0], 1)
+        self._receive(self._sockets[0])
 
     def many_per_s(self, seconds: float) -> float:
         """Return reads per second with `IN_FLIGHT` in flight."""
@@ -71,44 +71,44 @@ class BareSockets:
         for number, socket in enumerate(self._sockets):
             poller.register(socket, zmq.POLLIN)
             share = len(range(number, IN_FLIGHT, len(self._sockets)))
-            waiting += self._ask(socket, share)
+            waiting += self._request(socket, share)
         while waiting:
-            ready = poller.poll(ANSWER_MS)
+            ready = poller.poll(REPLY_TIMEOUT_MS)
             if not ready:
                 raise RuntimeError("no answer to a bare read")
             for socket, _ in ready:
-                answers = self._take(socket)
-                done += answers
-                waiting -= answers
+                replies = self._receive(socket)
+                done += replies
+                waiting -= replies
                 if time.perf_counter() - began < seconds:
-                    waiting += self._ask(socket, answers)
+                    waiting += self._request(socket, replies)
         return done / (time.perf_counter() - began)
 
     def close(self) -> None:
         self._context.destroy(linger=0)
 
-    def _dial(self, address: str) -> zmq.Socket[bytes]:
+    def _connect(self, address: str) -> zmq.Socket[bytes]:
         socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
-        socket.setsockopt(zmq.RCVTIMEO, ANSWER_MS)
+        socket.setsockopt(zmq.RCVTIMEO, REPLY_TIMEOUT_MS)
         socket.connect(f"tcp://{address}")
         return socket
 
     def _send(self, socket: zmq.Socket[bytes], messages: list[m.Message]) -> None:
         socket.send(frames.encode_frame(self._tag, "bare", 0, int(time.time() * 1000), messages))
 
-    def _ask(self, socket: zmq.Socket[bytes], reads: int) -> int:
+    def _request(self, socket: zmq.Socket[bytes], reads: int) -> int:
         asked = [
-            m.Get(number, ANSWER_MS, _full(number), self._version, 0, 0, 0, m.SLOPPY)
+            m.Get(number, REPLY_TIMEOUT_MS, _full(number), self._version, 0, 0, 0, m.SLOPPY)
             for number in (next(self._numbers) for _ in range(reads))
         ]
         self._send(socket, asked)
         return reads
 
-    def _take(self, socket: zmq.Socket[bytes]) -> int:
-        answers = frames.decode_frame(socket.recv(), self._tag, m.TO_CLIENT)[3]
-        if any(not isinstance(answer, m.GetOk) or not answer.values for answer in answers):
-            raise RuntimeError(f"a bare read was answered with {answers!r}")
-        return len(answers)
+    def _receive(self, socket: zmq.Socket[bytes]) -> int:
+        replies = frames.decode_frame(socket.recv(), self._tag, m.TO_CLIENT)[3]
+        if any(not isinstance(reply, m.GetOk) or not reply.values for reply in replies):
+            raise RuntimeError(f"a bare read was answered with {replies!r}")
+        return len(replies)
 
 
 def _key(number: int) -> str:

@@ -49,7 +49,7 @@ BASELINE = Path(__file__).parent / "baseline.json"
 COMMITS = (1, 8, 32, 128)
 
 Clock = Callable[[], float]
-Piece = tuple[str, int, Callable[[], Any]]  # name, operations per call, the call
+Case = tuple[str, int, Callable[[], Any]]  # name, operations per call, the call
 
 
 @dataclass(frozen=True)
@@ -61,8 +61,8 @@ class Config:
 
 def run(config: Config, progress: Progress) -> Json:
     """Time each component. `ratio` is relative to the yardstick, and `change` to the baseline."""
-    unit, before, rows = yardstick_us(config.seconds, thread_time), baseline(), []
-    chosen = [piece for piece in pieces() if config.only in piece[0]]
+    unit, before, rows = reference_us(config.seconds, thread_time), baseline(), []
+    chosen = [piece for piece in all_cases() if config.only in piece[0]]
     for name, per_call, call in chosen:
         progress("Timing components", len(rows) / len(chosen))
         row = timed(call, per_call, config.seconds, perf_counter if on_disk(name) else thread_time)
@@ -94,7 +94,7 @@ def on_disk(name: str) -> bool:
     return "synced" in name
 
 
-def yardstick_us(seconds: float, clock: Clock = perf_counter) -> float:
+def reference_us(seconds: float, clock: Clock = perf_counter) -> float:
     """Time a fixed Python workload that uses none of dynamo's code."""
 
     def work() -> None:
@@ -124,19 +124,19 @@ def _elapsed(call: Callable[[], Any], calls: int, clock: Clock) -> float:
     return clock() - began
 
 
-def pieces() -> list[Piece]:
+def all_cases() -> list[Case]:
     return [
-        *_ring_pieces(),
-        *_planner_pieces(),
-        *_fake_pieces(),
-        *_clock_pieces(),
-        *_frame_pieces(),
-        *_commit_pieces(),
-        *_step_pieces(),
+        *_ring_cases(),
+        *_planner_cases(),
+        *_fake_cases(),
+        *_clock_cases(),
+        *_frame_cases(),
+        *_commit_cases(),
+        *_step_cases(),
     ]
 
 
-def _ring_pieces() -> list[Piece]:
+def _ring_cases() -> list[Case]:
     members = [ring.Member(f"n{i}", "127.0.0.1", 1, 2) for i in range(12)]
     shape = {member.name: (member.zone, member.weight) for member in members}
     table = ring.Table(members, 3, PARTITIONS)
@@ -155,7 +155,7 @@ def _ring_pieces() -> list[Piece]:
     ]
 
 
-def _planner_pieces() -> list[Piece]:
+def _planner_cases() -> list[Case]:
     large = {f"n{i}": ("", 1) for i in range(100)}
     grown = large | {"n100": ("", 1)}
     huge = {f"n{i}": (f"z{i % 5}", 1 + i % 3) for i in range(1000)}
@@ -167,7 +167,7 @@ def _planner_pieces() -> list[Piece]:
     ]
 
 
-def _fake_pieces() -> list[Piece]:
+def _fake_cases() -> list[Case]:
     def fill() -> None:
         with FakeClient() as fake:
             for number in range(100):
@@ -176,7 +176,7 @@ def _fake_pieces() -> list[Piece]:
     return [("fake client: put", 100, fill)]
 
 
-def _clock_pieces() -> list[Piece]:
+def _clock_cases() -> list[Case]:
     actors = [bytes([i]) * dvv.ACTOR_BYTES for i in range(1, 4)]
     value: dvv.Value = (b"i" * 16, 0, 1_700_000_000_000, 0, PAYLOAD)
     old: dvv.Clock = [(actors[0], 4, []), (actors[1], 2, []), (actors[2], 1, [value])]
@@ -195,7 +195,7 @@ def _clock_pieces() -> list[Piece]:
     ]
 
 
-def _frame_pieces() -> list[Piece]:
+def _frame_cases() -> list[Case]:
     puts = [_put(req, req) for req in range(BATCH)]
     frame = frames.encode_frame(TAG, "n1", 1, 123_456, puts)
     return [
@@ -239,7 +239,7 @@ def _remove(store: RocksStore, folder: str) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _commit_pieces() -> list[Piece]:
+def _commit_cases() -> list[Case]:
     synced = Commits("fsync")
     return [
         (f"commit: 1 KB records to RocksDB, synced, {batch} at once", batch, partial(synced, batch))
@@ -247,10 +247,10 @@ def _commit_pieces() -> list[Piece]:
     ]
 
 
-def _step_pieces() -> list[Piece]:
-    cases: list[Piece] = []
+def _step_cases() -> list[Case]:
+    cases: list[Case] = []
     for batch in (1, BATCH):
-        fresh, again = Trio(), Trio()
+        fresh, again = InProcessRing(), InProcessRing()
         again.put(batch, same=True)
         calls = {
             "put of a new key, 3 nodes": partial(fresh.put, batch, same=False),
@@ -272,11 +272,11 @@ def _put(req: int, number: int, context: bytes = b"") -> m.Message:
     return m.Put(req, 5000, key, 1, 0, mode, context, put_id, 0, 0, 0, m.SLOPPY, 0, PAYLOAD)
 
 
-def _ask(req: int, number: int, extra: int = 0) -> m.Message:
+def _get(req: int, number: int, extra: int = 0) -> m.Message:
     return m.Get(req, 5000, _key(number), 1, 0, 0, 0, m.SLOPPY | extra)
 
 
-class Trio:
+class InProcessRing:
     """Three nodes in one process, which exchange messages by reference."""
 
     def __init__(self) -> None:
@@ -291,7 +291,7 @@ class Trio:
         self._now_ms = 0
         self._req = 0
         self._inboxes: dict[str, list[tuple[Any, m.Message, int]]] = {n: [] for n in self._nodes}
-        self._answers: list[m.Message] = []
+        self._replies: list[m.Message] = []
         self._seen: dict[int, bytes] = {}  # key -> the context of its last put
         for _ in range(1000):
             self._turn()
@@ -306,7 +306,7 @@ class Trio:
         for name, node in self._nodes.items():
             for receiver, message in node.step(self._now_ms, inboxes[name], self._now_ms):
                 if type(receiver) is bytes:
-                    self._answers.append(message)
+                    self._replies.append(message)
                 else:
                     self._inboxes[receiver].append((name, message, self._now_ms))
 
@@ -319,11 +319,11 @@ class Trio:
             self._inboxes[owner].append((b"client", message, self._now_ms))
         for _ in range(100):
             self._turn()
-            if len(self._answers) == len(messages) and not any(self._inboxes.values()):
+            if len(self._replies) == len(messages) and not any(self._inboxes.values()):
                 break
-        answers, self._answers = self._answers, []
-        assert all(isinstance(reply, answer) for reply in answers), answers[:1]
-        return answers
+        replies, self._replies = self._replies, []
+        assert all(isinstance(reply, answer) for reply in replies), replies[:1]
+        return replies
 
     def put(self, batch: int, same: bool) -> None:
         first = self._req
@@ -331,20 +331,20 @@ class Trio:
         keys = range(batch) if same else range(first, self._req)
         seen = self._seen if same else {}
         puts = [_put(first + i, key, seen.get(key, b"")) for i, key in enumerate(keys)]
-        answers = self._run(puts, m.PutOk)
+        replies = self._run(puts, m.PutOk)
         if same:  # keep the contexts, as a client would
-            self._seen = {answer.req - first: answer.context for answer in answers}
+            self._seen = {reply.req - first: reply.context for reply in replies}
 
     def get(self, batch: int) -> None:
-        self._run([_ask(i, i) for i in range(batch)], m.GetOk)
+        self._run([_get(i, i) for i in range(batch)], m.GetOk)
 
     def get_direct(self, batch: int) -> None:
         """Read from two replicas without a coordinator."""
         asked = [
-            _ask(i, i, extra) for i in range(batch) for extra in (m.DIRECT, m.DIRECT | m.BRIEF)
+            _get(i, i, extra) for i in range(batch) for extra in (m.DIRECT, m.DIRECT | m.BRIEF)
         ]
-        answers = self._run(asked, m.GetOk)
-        assert all(answer.part for answer in answers), "each replica must respond from its own row"
+        replies = self._run(asked, m.GetOk)
+        assert all(reply.part for reply in replies), "each replica must respond from its own row"
 
 
 def report(result: Json) -> Report:

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bench.common.stores import Running
+from bench.common.stores import RunningStore
 from bench.peers.servers import absent
-from dynamo.bench.engine.drivers import Driver
+from dynamo.bench.engine.drivers import StoreDriver
 
 MAP_BYTES = 4 << 30
 
 
-class _Embedded(Driver):
+class _Embedded(StoreDriver):
     """Serves as both launcher and driver, since there is no server."""
 
     package = ""
@@ -26,11 +26,11 @@ class _Embedded(Driver):
         return absent([], [(self.package, self.package)])
 
     @contextmanager
-    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
+    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[RunningStore]:
         synced = durability == "fsync"
-        promise = f"{'synced' if synced else 'written'} locally, without network or replication"
+        guarantee = f"{'synced' if synced else 'written'} locally, without network or replication"
         with tempfile.TemporaryDirectory(prefix=f"bench-{self.package}-") as folder:
-            yield Running(self.spec(folder=folder, synced=synced), promise)
+            yield RunningStore(self.spec(folder=folder, synced=synced), guarantee)
 
 
 class Lmdb(_Embedded):

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bench.common.stores import Running
+from bench.common.stores import RunningStore
 from bench.peers.servers import HOST, absent, binary, ports, servers
-from dynamo.bench.engine.drivers import Driver
+from dynamo.bench.engine.drivers import StoreDriver
 from dynamo.bench.engine.loops import ERROR, MAYBE, TIMEOUT
 
 KV = "/etcdserverpb.KV/"
 STATUS = "/etcdserverpb.Maintenance/Status"
 MEMBERS = 3
-PROMISE = "synced on 2 of 3 members; linearizable reads; unavailable without a majority"
+GUARANTEE = "synced on 2 of 3 members; linearizable reads; unavailable without a majority"
 
 
 def varint(value: int) -> bytes:
@@ -66,7 +66,7 @@ class Etcd:
         return absent([("etcd", "apt-get install etcd-server")], [("grpc", "grpcio")])
 
     @contextmanager
-    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
+    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[RunningStore]:
         all_ports = ports(2 * MEMBERS)
         clients, peers = all_ports[:MEMBERS], all_ports[MEMBERS:]
         cluster = ",".join(f"m{i}=http://{HOST}:{port}" for i, port in enumerate(peers))
@@ -83,28 +83,28 @@ class Etcd:
             leaders: list[int] = []
 
             def led() -> bool:
-                leaders[:] = [port for port in clients if leads(port)]
+                leaders[:] = [port for port in clients if is_leader(port)]
                 return bool(leaders)
 
             group.await_true("etcd", led)
             spec = EtcdDriver.spec(address=f"{HOST}:{leaders[0]}", timeout_s=options["timeout_s"])
-            yield Running(spec, PROMISE, {"serializable": True}, group.pids)
+            yield RunningStore(spec, GUARANTEE, {"serializable": True}, group.pids)
 
 
-def leads(port: int) -> bool:
+def is_leader(port: int) -> bool:
     """Return whether the member at this port is the leader."""
     import grpc
 
     with grpc.insecure_channel(f"{HOST}:{port}") as channel:
         try:
-            answer = channel.unary_unary(STATUS)(b"", timeout=0.5)
+            reply = channel.unary_unary(STATUS)(b"", timeout=0.5)
         except grpc.RpcError:
             return False
-    status = dict(fields(answer))
+    status = dict(fields(reply))
     return status.get(4, 0) != 0 and dict(fields(status[1])).get(2) == status[4]
 
 
-class EtcdDriver(Driver):
+class EtcdDriver(StoreDriver):
     """One gRPC channel to the leader."""
 
     def __init__(self, address: str, timeout_s: float, serializable: bool = False) -> None:
@@ -124,10 +124,10 @@ class EtcdDriver(Driver):
 
     async def read(self, key: str) -> list[bytes]:
         wanted = field(1, key.encode()) + self._suffix
-        answer = await self._range(wanted, timeout=self._timeout_s)
+        reply = await self._range(wanted, timeout=self._timeout_s)
         return [
             value
-            for number, pair in fields(answer)
+            for number, pair in fields(reply)
             if number == 2
             for inner, value in fields(pair)
             if inner == 5

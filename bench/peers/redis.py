@@ -9,16 +9,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bench.common.stores import DURABILITY, Running
+from bench.common.stores import DURABILITY, RunningStore
+from bench.peers.connection import Connection, resolve
 from bench.peers.servers import HOST, absent, binary, ports, servers
-from bench.peers.wire import Wire, end
-from dynamo.bench.engine.drivers import Driver
+from dynamo.bench.engine.drivers import StoreDriver
 
 REPLICAS = 2
 SYNCS = {"fsync": "always", "interval": "everysec", "memory": "no"}
 
 
-PROMISE = "{} on the primary, and received by 1 of 2 replicas; a failover may lose writes"
+GUARANTEE = "{} on the primary, and received by 1 of 2 replicas; a failover may lose writes"
 
 
 class Redis:
@@ -28,7 +28,7 @@ class Redis:
         return absent([("redis-server", "apt-get install redis-server")], [("hiredis", "hiredis")])
 
     @contextmanager
-    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
+    def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[RunningStore]:
         all_ports = ports(1 + REPLICAS)
         with servers("redis") as group:
             for number, port in enumerate(all_ports):
@@ -46,8 +46,8 @@ class Redis:
             spec = RedisDriver.spec(
                 port=all_ports[0], read_port=all_ports[0], timeout_s=options["timeout_s"]
             )
-            promise = PROMISE.format(DURABILITY[durability])
-            yield Running(spec, promise, {"read_port": all_ports[1]}, group.pids)
+            guarantee = GUARANTEE.format(DURABILITY[durability])
+            yield RunningStore(spec, guarantee, {"read_port": all_ports[1]}, group.pids)
 
 
 def _replicated(port: int) -> bool:
@@ -65,7 +65,7 @@ class NotReplicated(Exception):
     """WAIT ended before a replica had confirmed."""
 
 
-class Pipe:
+class Pipeline:
     """A pipelined connection. With `replicated`, each batch of commands shares one WAIT."""
 
     def __init__(self, replicated: bool, timeout_s: float) -> None:
@@ -78,42 +78,42 @@ class Pipe:
         self._turn: list[asyncio.Future[Any]] = []
         # For each expected response: its callers, and whether they also await a WAIT.
         self._waiting: deque[tuple[list[asyncio.Future[Any]], bool]] = deque()
-        self.wire = Wire(self._arrived, self._broken)
+        self.connection = Connection(self._on_data, self._on_lost)
 
-    def ask(self, *command: str | bytes) -> asyncio.Future[Any]:
+    def request(self, *command: str | bytes) -> asyncio.Future[Any]:
         caller: asyncio.Future[Any] = self._loop.create_future()
         self._waiting.append(([caller], bool(self._wait)))
         if self._wait:
             if not self._turn:
                 self._loop.call_soon(self._end_turn)
             self._turn.append(caller)
-        self.wire.send(self._pack(command))
+        self.connection.send(self._pack(command))
         return caller
 
     def _end_turn(self) -> None:
         self._waiting.append((self._turn, False))
         self._turn = []
-        self.wire.send(self._wait)
-        self.wire.flush()
+        self.connection.send(self._wait)
+        self.connection.flush()
 
-    def _arrived(self, data: bytes) -> None:
+    def _on_data(self, data: bytes) -> None:
         self._reader.feed(data)
-        while (answer := self._reader.gets()) is not False:
+        while (reply := self._reader.gets()) is not False:
             callers, more = self._waiting.popleft()
-            if more and not isinstance(answer, Exception):
+            if more and not isinstance(reply, Exception):
                 continue
-            if self._wait and answer == 0:
-                answer = NotReplicated("no replica confirmed the write in time")
+            if self._wait and reply == 0:
+                reply = NotReplicated("no replica confirmed the write in time")
             for caller in callers:
-                end(caller, answer)
+                resolve(caller, reply)
 
-    def _broken(self, error: Exception) -> None:
+    def _on_lost(self, error: Exception) -> None:
         while self._waiting:
             for caller in self._waiting.popleft()[0]:
-                end(caller, error)
+                resolve(caller, error)
 
 
-class RedisDriver(Driver):
+class RedisDriver(StoreDriver):
     """Uses two connections, so that reads do not queue behind WAIT."""
 
     def __init__(self, port: int, read_port: int, timeout_s: float) -> None:
@@ -121,23 +121,23 @@ class RedisDriver(Driver):
         self._timeout_s = timeout_s
 
     async def connect(self) -> None:
-        self._writes, self._reads = (Pipe(kind, self._timeout_s) for kind in (True, False))
+        self._writes, self._reads = (Pipeline(kind, self._timeout_s) for kind in (True, False))
         for pipe, port in zip((self._writes, self._reads), self._ports, strict=True):
-            await pipe.wire.dial(HOST, port)
+            await pipe.connection.connect(HOST, port)
 
     async def read(self, key: str) -> list[bytes]:
         async with asyncio.timeout(self._timeout_s):
-            value = await self._reads.ask("GET", key)
+            value = await self._reads.request("GET", key)
         return [] if value is None else [value]
 
     async def update(self, key: str, value: bytes) -> None:
         async with asyncio.timeout(self._timeout_s):
-            await self._writes.ask("SET", key, value)
+            await self._writes.request("SET", key, value)
 
     async def delete(self, key: str) -> None:
         async with asyncio.timeout(self._timeout_s):
-            await self._writes.ask("DEL", key)
+            await self._writes.request("DEL", key)
 
     async def close(self) -> None:
         for pipe in (self._writes, self._reads):
-            pipe.wire.close()
+            pipe.connection.close()

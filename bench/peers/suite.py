@@ -60,7 +60,7 @@ class Config:
     log: str = ""
 
 
-class Entrant(NamedTuple):
+class Candidate(NamedTuple):
     name: str
     durability: str
 
@@ -69,11 +69,11 @@ class Entrant(NamedTuple):
         return LABELS[self.durability][self.name]
 
 
-def entrants(config: Config) -> tuple[list[Entrant], list[str]]:
+def candidates(config: Config) -> tuple[list[Candidate], list[str]]:
     """Return the stores to measure, and installation instructions for the missing ones."""
     missing = {name: store(name).missing() for name in config.stores or STORES}
     modes = LABELS if config.durability == "both" else [config.durability]
-    present = [Entrant(n, m) for m in modes for n in missing if n in LABELS[m] and not missing[n]]
+    present = [Candidate(n, m) for m in modes for n in missing if n in LABELS[m] and not missing[n]]
     return present, [f"{name}: {why}" for name, why in missing.items() if why]
 
 
@@ -81,16 +81,18 @@ def run(config: Config, progress: Progress) -> Json:
     loads = [w.changed(min(config.keys, w.count), config.size) for w in map(load, config.workloads)]
     if special := [each.name for each in loads if each.adds or each.groups]:
         raise ValueError(f"workload {special[0]} needs merges or groups, which only dynamo has")
-    present, missing = entrants(config)
+    present, missing = candidates(config)
     noop, stores = noop_rate(loads[0]), {}
-    runs: dict[tuple[str, int], dict[Entrant, list[Json]]] = defaultdict(lambda: defaultdict(list))
+    runs: dict[tuple[str, int], dict[Candidate, list[Json]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
     checks: dict[str, list[Json]] = defaultdict(list)
     shared = {
         n: getattr(config, n) for n in ("seconds", "warm_up_s", "processes", "timeout_s", "log")
     }
     for turn in range(config.repeats):
-        for entrant in reversed(present) if turn % 2 else present:
-            (name, durability), label = entrant, entrant.label
+        for candidate in reversed(present) if turn % 2 else present:
+            (name, durability), label = candidate, candidate.label
             setup = Setup(store=name, durability=durability, seed=config.seed + turn, **shared)
             try:
                 with started(
@@ -101,12 +103,12 @@ def run(config: Config, progress: Progress) -> Json:
                     ):
                         for i, count in enumerate((1,) if name in EMBEDDED else config.in_flight):
                             measured = trial.measure(setup.closed(count), workload, load=i == 0)
-                            runs[workload.name, count][entrant].append(measured)
+                            runs[workload.name, count][candidate].append(measured)
                     checks[label].append(trial.check(loads[0], CHECKED_KEYS))
-                stores[label] = {"name": name, "label": label, "promise": trial.running.promise}
+                stores[label] = {"name": name, "label": label, "promise": trial.running.guarantee}
             except PeerFailed as error:
                 missing.append(f"{label}: {error}")
-    cells = [_cell(*key, entrant, runs[key]) for key in sorted(runs) for entrant in runs[key]]
+    cells = [_cell(*key, candidate, runs[key]) for key in sorted(runs) for candidate in runs[key]]
     verdicts = {label: reports.data_verdict(each) for label, each in checks.items()}
     about = "{size} B; processes={processes}; {repeats} x {seconds:g} s, warm-up {warm_up_s:g} s"
     return document(
@@ -124,18 +126,20 @@ def run(config: Config, progress: Progress) -> Json:
     )
 
 
-def _cell(workload: str, in_flight: int, entrant: Entrant, runs: dict[Entrant, list[Json]]) -> Json:
-    repeats, baseline = runs[entrant], runs.get(entrant._replace(name="dynamo"), [])
+def _cell(
+    workload: str, in_flight: int, candidate: Candidate, runs: dict[Candidate, list[Json]]
+) -> Json:
+    repeats, baseline = runs[candidate], runs.get(candidate._replace(name="dynamo"), [])
     theirs, ours = ([each["ops"]["all"]["ops_s"] for each in side] for side in (repeats, baseline))
     comparable = repeats is not baseline and len(ours) == len(theirs) and all(ours + theirs)
     marks = {
         "client-bound": any(each["harness"]["client_bound"] for each in repeats),
         "harness-bound": not all(each["harness"]["valid"] for each in repeats),
-        "one at a time": entrant.name in EMBEDDED,
+        "one at a time": candidate.name in EMBEDDED,
     }
     return combine(repeats)["all"] | {
         "workload": workload,
-        "store": entrant.label,
+        "store": candidate.label,
         "in_flight": in_flight,
         "ratio": stats.paired(theirs, ours) if comparable else None,
         "cpu_us": [each["cpu"]["us_per_op"] for each in repeats],
@@ -151,7 +155,7 @@ def report(result: Json) -> Report:
     rows, repeated = [], result["config"]["repeats"] > 1
     ratio = "{ratio:.2f} ({low:.2f} to {high:.2f})" if repeated else "{ratio:.2f}"
     for cell in result["cells"]:
-        shown = reports.figures(cell)
+        shown = reports.rate_and_latencies(cell)
         row = [
             cell["workload"],
             str(cell["in_flight"]),

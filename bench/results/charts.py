@@ -6,13 +6,13 @@ from typing import Any
 
 from bench.peers.suite import EMBEDDED
 from dynamo.bench.results import plots
-from dynamo.bench.results.plots import Picture, canvas, colour, draw_marks, plain, plain_ms
-from dynamo.bench.results.report import digits, figures
+from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
+from dynamo.bench.results.report import digits, rate_and_latencies
 from dynamo.bench.results.summary import Json, failed_of
 
 
 @plots.styled()
-def of_results(results: list[Json]) -> list[list[Picture]]:
+def of_results(results: list[Json]) -> list[list[Plot]]:
     """Return each result's plots. The staleness of all runs is plotted with the first of them."""
     single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage)}
     pictures, runs = [], []
@@ -30,7 +30,7 @@ def of_results(results: list[Json]) -> list[list[Picture]]:
     return pictures
 
 
-def sweep(result: Json) -> Picture:
+def sweep(result: Json) -> Plot:
     """Latency against offered load, with the knee."""
     figure, (top, bottom) = canvas(2, 5.4, sharex=True, height_ratios=(3, 2))
     steps = result["steps"]
@@ -73,10 +73,10 @@ def sweep(result: Json) -> Picture:
     top.legend(loc="upper left")
     bottom.legend(loc="upper left")
     grey = " Grey steps are invalid, because the load generator fell behind." if invalid else ""
-    return Picture("sweep", f"Knee: {result['knee_rule']}. {plots.FAILED}{grey}", figure)
+    return Plot("sweep", f"Knee: {result['knee_rule']}. {plots.FAILED}{grey}", figure)
 
 
-def compare(result: Json) -> Picture:
+def compare(result: Json) -> Plot:
     """The change in each metric, with its confidence interval."""
     rows = result["figures"]
     figure, (axis,) = canvas(1, 1.6 + 0.42 * len(rows))
@@ -92,10 +92,10 @@ def compare(result: Json) -> Picture:
     axis.set_xlabel("change from A to B [%]")
     axis.set_title("Before and after")
     text = "Median ratios with 95% intervals. Grey: within noise. Orange: worse. Green: better."
-    return Picture("compare", text, figure)
+    return Plot("compare", text, figure)
 
 
-def peers(result: Json) -> list[Picture]:
+def peers(result: Json) -> list[Plot]:
     """Throughput and latency of every store under every workload."""
     return [
         _bars(result, "peers-throughput", "Throughput", "ops_s", "ops/s"),
@@ -104,7 +104,7 @@ def peers(result: Json) -> list[Picture]:
     ]
 
 
-def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> Picture:
+def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> Plot:
     """A row of panels per workload, a panel per number in flight, a bar per store."""
     workloads = list(dict.fromkeys(cell["workload"] for cell in result["cells"]))
     loads = sorted({cell["in_flight"] for cell in result["cells"]})
@@ -115,7 +115,7 @@ def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> P
     for row, workload in enumerate(workloads):
         for column, in_flight in enumerate(loads):
             values = {
-                cell["store"]: figures(cell)[figure_name]
+                cell["store"]: rate_and_latencies(cell)[figure_name]
                 for cell in result["cells"]
                 if cell["workload"] == workload and cell["in_flight"] == in_flight
             }
@@ -124,7 +124,7 @@ def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> P
             _panel(axis, stores, values)
             if row == len(workloads) - 1:
                 axis.set_xlabel(unit)
-    return Picture(name, "Pale bars are embedded engines, and are clipped to the scale.", figure)
+    return Plot(name, "Pale bars are embedded engines, and are clipped to the scale.", figure)
 
 
 def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
@@ -145,7 +145,7 @@ def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
     axis.xaxis.set_major_formatter(plain)
 
 
-def reunion(result: Json) -> Picture:
+def reunion(result: Json) -> Plot:
     """Latency, unsynced partitions and repair traffic while a node catches up."""
     series, points = result["series"], result["points"]
     ratios = (3, 2, 2) if series else (2, 2)  # a --quiet run has no latencies
@@ -174,10 +174,10 @@ def reunion(result: Json) -> Picture:
         axis.yaxis.set_major_formatter(plain)
     axes[0].set_title("Anti-entropy after a node returns")
     draw_marks(axes, {"repeats": [result]})
-    return Picture("reunion", result["about"], figure)
+    return Plot("reunion", result["about"], figure)
 
 
-def overload(result: Json) -> Picture:
+def overload(result: Json) -> Plot:
     """Outcomes, latency and memory for each second."""
     series, points = result["series"], result["points"]
     figure, (top, middle, bottom) = canvas(3, 7.2, sharex=True, height_ratios=(3, 3, 1))
@@ -204,10 +204,10 @@ def overload(result: Json) -> Picture:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
     top.set_title("Overload and recovery")
     draw_marks([top, middle, bottom], {"repeats": [result]})
-    return Picture("overload", result["about"], figure)
+    return Plot("overload", result["about"], figure)
 
 
-def outage(result: Json) -> Picture:
+def outage(result: Json) -> Plot:
     """Latency and failures over time, and the convergence time after each network partition."""
     figure, (top, middle, bottom) = canvas(3, 7.2, height_ratios=(3, 1, 2))
     series, heals = result["series"], sorted(result["heals_s"])
@@ -227,4 +227,4 @@ def outage(result: Json) -> Picture:
     bottom.xaxis.get_major_locator().set_params(integer=True)
     top.set_title("Node failure and network partitions")
     draw_marks([top, middle], {"repeats": [result]})
-    return Picture("outage", result["about"], figure)
+    return Plot("outage", result["about"], figure)

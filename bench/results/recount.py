@@ -16,7 +16,7 @@ from bench.faults import outage
 from bench.peers import suite as peers
 from bench.results.files import flatten
 from dynamo.bench.results import oplog
-from dynamo.bench.results.oplog import Operation
+from dynamo.bench.results.oplog import LoggedOperation
 from dynamo.bench.results.report import Table, run_table, steps_table
 from dynamo.bench.results.summary import Json
 
@@ -33,7 +33,7 @@ class Line:
 
     name: str
     cells: dict[str, str]
-    repeats: list[list[Operation]]
+    repeats: list[list[LoggedOperation]]
     seconds: float
     timeout_s: float
     rate: float = 0.0  # 0 for a closed loop
@@ -43,13 +43,14 @@ class Line:
         """Recompute the values, by column name."""
         end_s = self.start_s + self.seconds
         due = [op for ops in self.repeats for op in ops if self.start_s <= op.due_s < end_s]
-        failed = sum(op.fate != "ok" for op in due)
+        failed = sum(op.outcome != "ok" for op in due)
         served = [
-            sum(op.fate == "ok" and self.start_s <= op.ended_s < end_s for op in ops) / self.seconds
+            sum(op.outcome == "ok" and self.start_s <= op.ended_s < end_s for op in ops)
+            / self.seconds
             for ops in self.repeats
         ]
         response = [self._took(op, op.due_s) for op in due]
-        service = [self._took(op, op.sent_s) for op in due if op.fate != "unsent"]
+        service = [self._took(op, op.sent_s) for op in due if op.outcome != "unsent"]
         return {
             "ops": len(due),
             "ops/s": median(served),
@@ -58,9 +59,9 @@ class Line:
             "serv p99": _percentile(service, 99.0),
         }
 
-    def _took(self, op: Operation, since_s: float) -> float:
+    def _took(self, op: LoggedOperation, since_s: float) -> float:
         took_s = op.ended_s - since_s
-        return 1_000 * (took_s if op.fate == "ok" else max(took_s, self.timeout_s))
+        return 1_000 * (took_s if op.outcome == "ok" else max(took_s, self.timeout_s))
 
     def differences(self) -> Iterator[tuple[float, str, float, float]]:
         """Yield (relative difference, column, printed, recomputed) for each value."""

@@ -22,7 +22,7 @@ from dynamo.bench.results.document import document
 from dynamo.bench.results.report import Report, Table, compose, digits, others_busy
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 from dynamo.embedded.ring import Ring
 
 
@@ -75,7 +75,7 @@ async def _throughput(ring: Ring, config: Config, keys: int) -> Json:
 
     async def get(_: int) -> int:
         if await kv.get(key := bulk.key_of(rng.randrange(keys))) != value:
-            raise Corrupt(f"{key} does not have the value that was loaded")
+            raise CorruptValue(f"{key} does not have the value that was loaded")
         return OK
 
     async def put(_: int) -> int:

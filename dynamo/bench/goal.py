@@ -19,7 +19,7 @@ BACKOFF = (1.0, 0.85, 0.7, 0.5, 0.2)  # rates of the full-length runs, relative 
 BACKLOG_SHARE_MAX, BACKLOG_OPS_MIN = 0.1, 200
 
 
-def judge(repeats: Sequence[Json], p99_s: float) -> tuple[str, str]:
+def evaluate(repeats: Sequence[Json], p99_s: float) -> tuple[str, str]:
     """Return the verdict and its reason. Each operation type must meet the goal.
 
     Latency includes the generator's delay, so a slow generator can cause a miss but not a pass.
@@ -80,7 +80,7 @@ def _rounded(rate: float) -> float:
 def conclude(result: Json) -> Json:
     """Add `verdict`, `summary` and `rate` to the result of a run."""
     repeats, steps = result["repeats"], result.get("steps")
-    verdict, reason = judge(repeats, result["config"]["p99_s"])
+    verdict, reason = evaluate(repeats, result["config"]["p99_s"])
     rate = repeats[0]["offered_s"] or result["median"]["all"]["figures"]["ops_s"]
     text = f"at {rate:,.7g} ops/s, {reason}."
     if steps and verdict == PASS:

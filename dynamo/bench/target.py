@@ -8,11 +8,11 @@ from pathlib import Path
 
 import dynamo
 from dynamo.bench import goal
-from dynamo.bench.engine.check import Findings, check, visit
-from dynamo.bench.engine.drivers import Driver, DynamoDriver
+from dynamo.bench.engine.check import CheckResult, call_for_keys, check
+from dynamo.bench.engine.drivers import DynamoDriver, StoreDriver
 from dynamo.bench.engine.history import History
 from dynamo.bench.engine.pool import Progress, workers
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results import oplog
 from dynamo.bench.results.document import run_document
 from dynamo.bench.results.summary import Json, summarize
@@ -36,7 +36,7 @@ DELETES_MAX = 4  # per key; a write that timed out can still arrive during the c
 class Benchmark:
     """One benchmark. If `settings.rate` is 0, it searches for the highest passing rate."""
 
-    def __init__(self, url: str, workload: Workload, settings: Settings, key: str) -> None:
+    def __init__(self, url: str, workload: Workload, settings: LoadSettings, key: str) -> None:
         self.bucket = f"bench-{secrets.token_hex(8)}"
         runs = 1 if settings.rate else len(goal.BACKOFF)
         self.ttl_s = round(TTL_MARGIN_S + runs * settings.seconds + workload.count / LOAD_RATE_MIN)
@@ -62,7 +62,7 @@ class Benchmark:
             start, verb = pool.start(step), "Trying" if is_probe else "Measuring"
             pool.wait(start + step.seconds, f"{verb} {rate:,.7g} ops/s")
             summary = summarize(pool, start, step, detailed=bool(step.log))
-            verdict, _ = goal.judge([summary], step.p99_s)
+            verdict, _ = goal.evaluate([summary], step.p99_s)
             steps.append(summary | {"verdict": verdict})
             if verdict == goal.PASS:
                 return True
@@ -86,7 +86,7 @@ class Benchmark:
             result | {"bucket": self.bucket, "steps": [] if settings.rate else steps}
         )
 
-    def _check(self, progress: Progress) -> Findings:
+    def _check(self, progress: Progress) -> CheckResult:
         arguments = self._quorum, self._workload, self._history, progress, CHECKED_KEYS
         try:
             findings = check(*arguments)
@@ -96,7 +96,7 @@ class Benchmark:
                     kv.wait_converged(CONVERGE_S, self.bucket)
                 findings = check(*arguments)
         except dynamo.DynamoError as error:
-            return Findings(note=f"Some writes could not be read back: {error}")
+            return CheckResult(note=f"Some writes could not be read back: {error}")
         return findings
 
     def clean_up(self, progress: Progress) -> str:
@@ -108,7 +108,7 @@ class Benchmark:
         if not self._history.complete:
             keys.update(range(self._workload.count))
 
-        async def delete(driver: Driver, key: str) -> None:
+        async def delete(driver: StoreDriver, key: str) -> None:
             for _ in range(DELETES_MAX):
                 if not await driver.read(key):  # a delete removes only the siblings that were read
                     return
@@ -117,7 +117,9 @@ class Benchmark:
 
         try:
             if keys:
-                visit(self._quorum, keys, delete, lambda share: progress("Cleaning up", share))
+                call_for_keys(
+                    self._quorum, keys, delete, lambda share: progress("Cleaning up", share)
+                )
         except dynamo.DynamoError as error:
             return str(error)
         return "" if self._history.complete else "a worker did not report which keys it wrote"

@@ -17,14 +17,14 @@ from dynamo.admin import suggest
 from dynamo.bench import goal
 from dynamo.bench.engine.loops import OPS_MAX
 from dynamo.bench.engine.pool import WorkerFailed
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results import hdr, oplog, page, plots
 from dynamo.bench.results.report import run_report
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION, Benchmark
 from dynamo.bench.workloads import files
 from dynamo.bench.workloads.definition import Workload
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 from dynamo.cli import benchview
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
@@ -105,7 +105,7 @@ def bench(
             result = _on_existing_ring(shell, url, workload, settings, yes)
         else:
             result = _on_temporary_ring(shell, workload, settings)
-    except (WorkerFailed, Corrupt) as error:
+    except (WorkerFailed, CorruptValue) as error:
         raise dynamo.DynamoError(f"the benchmark was aborted: {error}") from None
     report = run_report(result)
     if shell.json:
@@ -132,7 +132,7 @@ for _param in bench.params:
 
 def _settings(
     shell: Shell, rate: float | None, p99: str, seconds: float | None, processes: int | None
-) -> Settings:
+) -> LoadSettings:
     if shell.url == "":
         raise ValueError("--url is empty")
     p99_s, seconds = DURATION.convert(p99, None, None), seconds or (10.0 if rate else 5.0)
@@ -147,7 +147,7 @@ def _settings(
             f"--rate must be positive, and a run must have under {OPS_MAX:,} operations"
         )
     timeout_s = shell.timeout or max(shell.connection.options().timeout_ms / 1000, 2 * p99_s)
-    return Settings(
+    return LoadSettings(
         rate=rate or 0.0,
         seconds=seconds,
         warm_up_s=min(1.0, seconds),
@@ -171,7 +171,7 @@ def _workload(name: str, keys: int | None, size: str | None) -> Workload:
     return workload.changed(keys, *(int(match[i] or 0) * _UNITS[match[i + 1]] for i in (1, 3)))
 
 
-def _on_temporary_ring(shell: Shell, workload: Workload, settings: Settings) -> Json:
+def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings) -> Json:
     about = "a temporary ring of 3 nodes on this machine, with production defaults"
     shell.say(f"Neither --url nor DYNAMO_URL is set. Starting {about}.")
     with Stops() as stops, ExitStack() as stack:
@@ -183,7 +183,7 @@ def _on_temporary_ring(shell: Shell, workload: Workload, settings: Settings) -> 
 
 
 def _on_existing_ring(
-    shell: Shell, url: str, workload: Workload, settings: Settings, yes: bool
+    shell: Shell, url: str, workload: Workload, settings: LoadSettings, yes: bool
 ) -> Json:
     ring, benchmark = (
         shell.connection.ring(),

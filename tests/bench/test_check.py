@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from dynamo.bench.engine import check as verify
-from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, Reads, Writes
+from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, ReadLog, WriteLog
 from dynamo.bench.results.summary import staleness
 from dynamo.bench.workloads.files import load
-from dynamo.bench.workloads.values import UNTAGGED, Corrupt, Tag, identify, value_of
+from dynamo.bench.workloads.values import UNTAGGED, CorruptValue, Tag, identify, value_of
 
 
 class Scripted(History):
     """A history built from explicit times."""
 
     def __init__(self, workers: int = 2) -> None:
-        self.writes = {writer: Writes() for writer in range(workers)}
-        self.reads = {writer: Reads() for writer in range(workers)}
+        self.writes = {writer: WriteLog() for writer in range(workers)}
+        self.reads = {writer: ReadLog() for writer in range(workers)}
 
     def write(
         self, who: int, begun: float, ended: float, state: int = ACKED, key: int = 1, gone: int = 0
@@ -27,9 +27,9 @@ class Scripted(History):
         return who, seq
 
     def read(self, who: int, begun: float, ended: float, *tags: Tag, key: int = 1) -> None:
-        self.reads[who].note(key, begun, ended, list(tags))
+        self.reads[who].record(key, begun, ended, list(tags))
 
-    def verdict(self, *there: Tag, key: int = 1) -> verify.Findings:
+    def verdict(self, *there: Tag, key: int = 1) -> verify.CheckResult:
         return verify.verify(self, {key: list(there)})
 
 
@@ -42,7 +42,7 @@ def test_a_value_names_its_write_and_any_damage_shows() -> None:
     assert identify(load("a"), 17, value) == (2, 345)
     damaged = value[:50] + b"?" + value[51:]
     for key, returned in ((18, value), (17, damaged), (17, b"hello"), (17, value[:-1]), (17, None)):
-        with pytest.raises(Corrupt, match=f"key {key} holds"):
+        with pytest.raises(CorruptValue, match=f"key {key} holds"):
             identify(load("a"), key, returned)
 
 
@@ -158,7 +158,7 @@ def test_a_writer_has_seen_its_own_last_write() -> None:
 
 
 def test_unread_siblings_may_remain() -> None:
-    def findings_with(reads: bool) -> verify.Findings:
+    def findings_with(reads: bool) -> verify.CheckResult:
         history = Scripted()
         if reads:
             history.read(0, 0.1, 0.2)

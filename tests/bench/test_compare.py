@@ -17,7 +17,7 @@ import pytest
 from bench import __main__ as command
 from bench.common.machine import ROOT
 from bench.compare import slowdown, stats
-from bench.compare.suite import alternate, judge
+from bench.compare.suite import alternate, evaluate
 
 pytestmark = pytest.mark.thorough
 
@@ -48,7 +48,7 @@ class Machine:
 def verdict(seed: int, speed: float, pairs: int = 40) -> dict[str, Any]:
     machine = Machine(seed)
     a, b = alternate(machine.side(1.0), machine.side(speed), pairs, lambda what, share: None)
-    return judge(a, b, relevant=0.04, paired=True)
+    return evaluate(a, b, relevant=0.04, paired=True)
 
 
 def test_a_planted_slowdown_of_5_percent_is_found_under_drift_six_times_as_large() -> None:
@@ -155,9 +155,9 @@ def test_two_result_files_are_compared_by_their_repeats(
         rates = [1000 * speed * math.exp(rng.gauss(0, 0.02)) for _ in range(8)]
         paths.append(tmp_path / f"{name}.json")
         paths[-1].write_text(json.dumps(_result(rates, rate)))
-    assert command.main(["compare", str(paths[0]), str(paths[1])]) == command.WRONG
+    assert command.main(["compare", str(paths[0]), str(paths[1])]) == command.FAILED
     assert "B is worse in 3 of 3 metrics" in capsys.readouterr().out
-    assert command.main(["compare", str(paths[0]), str(paths[0]), "--json"]) == command.FINE
+    assert command.main(["compare", str(paths[0]), str(paths[0]), "--json"]) == command.OK
     assert json.loads(capsys.readouterr().out)["worse"] == []
     assert command.main(["compare", str(paths[0]), str(paths[2])]) == command.USAGE
     assert "different workloads or loads" in capsys.readouterr().err
@@ -180,5 +180,5 @@ def test_a_checkout_compared_with_itself_shows_no_regression(
 ) -> None:
     here = str(ROOT)
     words = ["compare", here, here, "--what", "micro", "--pairs", "10", "--seconds", "0.3"]
-    assert command.main(words) == command.FINE
+    assert command.main(words) == command.OK
     assert "B is worse" not in capsys.readouterr().out

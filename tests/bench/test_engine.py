@@ -13,13 +13,22 @@ import pytest
 import dynamo
 from bench.load.measure import Noop
 from dynamo.bench.engine import loops
-from dynamo.bench.engine.alarm import Alarm
-from dynamo.bench.engine.drivers import Driver, DynamoDriver, merge_fields
+from dynamo.bench.engine.alarm import PreciseTimer
+from dynamo.bench.engine.drivers import DynamoDriver, StoreDriver, merge_fields
 from dynamo.bench.engine.executor import Executor
-from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, Reads, Writes
-from dynamo.bench.engine.loops import ERROR, MAYBE, OK, UNANSWERED, UNSENT, Load, Ops, for_each
+from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, ReadLog, WriteLog
+from dynamo.bench.engine.loops import (
+    ERROR,
+    MAYBE,
+    OK,
+    UNANSWERED,
+    UNSENT,
+    LoadLoop,
+    OpLog,
+    for_each,
+)
 from dynamo.bench.workloads import files
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 from dynamo.demo.signals import Stops
 from dynamo.testing import FakeAsyncClient
 
@@ -31,13 +40,13 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAsyncClient:
     return client
 
 
-def run(name: str, driver: Driver, preload: bool = True) -> tuple[Executor, Ops]:
+def run(name: str, driver: StoreDriver, preload: bool = True) -> tuple[Executor, OpLog]:
     workload = files.load(name).changed(20, None)
     executor = Executor(workload, driver, 0, 1)
 
-    async def both() -> Ops:
+    async def both() -> OpLog:
         await for_each(range(20 * (preload and not workload.adds)), executor.write)
-        return await Load(executor.execute, executor.choose).closed(4, count=60)
+        return await LoadLoop(executor.execute, executor.choose).closed(4, count=60)
 
     return executor, asyncio.run(both())
 
@@ -53,7 +62,7 @@ def test_an_open_loop_sends_on_schedule_without_waiting_for_responses() -> None:
         await barrier.wait()
         return OK
 
-    ops = asyncio.run(Load(execute).open(schedule))
+    ops = asyncio.run(LoadLoop(execute).open(schedule))
     assert sorted(ops.due) == schedule
     assert all(outcome == OK and sent >= due for _, outcome, due, sent, _ in ops)
 
@@ -61,10 +70,10 @@ def test_an_open_loop_sends_on_schedule_without_waiting_for_responses() -> None:
 def test_unsent_and_unanswered_operations_are_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loops, "IN_FLIGHT_MAX", 10)
     monkeypatch.setattr(loops, "DRAIN_S", -9.95)
-    ops = asyncio.run(Load(hang).open([time.monotonic()] * 100))
+    ops = asyncio.run(LoadLoop(hang).open([time.monotonic()] * 100))
     assert list(ops.outcome) == [UNSENT] * 90 + [UNANSWERED] * 10
-    assert list(asyncio.run(Load(hang).open([time.monotonic() - 11])).outcome) == [UNSENT]
-    assert list(asyncio.run(Load(hang).closed(4, 0.3)).outcome) == [UNANSWERED] * 4
+    assert list(asyncio.run(LoadLoop(hang).open([time.monotonic() - 11])).outcome) == [UNSENT]
+    assert list(asyncio.run(LoadLoop(hang).closed(4, 0.3)).outcome) == [UNANSWERED] * 4
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs timerfd")
@@ -72,7 +81,7 @@ def test_the_alarm_avoids_asyncio_timers_and_is_never_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def wait() -> None:
-        alarm = Alarm()
+        alarm = PreciseTimer()
         # These timers are rounded up to whole milliseconds.
         monkeypatch.setattr(asyncio.get_running_loop(), "call_at", None)
         for delay_s in (0.0023, 0.0001, -1):
@@ -84,7 +93,7 @@ def test_the_alarm_avoids_asyncio_timers_and_is_never_early(
 
 
 def test_histories_survive_the_transfer_from_a_worker() -> None:
-    writes, reads = Writes(), Reads()
+    writes, reads = WriteLog(), ReadLog()
     writes.end(writes.begin(1 << 40, 1.5, content=(1 << 32) - 1), 2.5, ACKED)
     reads.note(1 << 40, 1.0, 2.0, [(2, 7)])
     for log in (writes, reads):
@@ -92,8 +101,8 @@ def test_histories_survive_the_transfer_from_a_worker() -> None:
 
 
 def test_stop_interrupts_a_long_pause() -> None:
-    async def stopped() -> Ops:
-        load = Load(hang)
+    async def stopped() -> OpLog:
+        load = LoadLoop(hang)
         asyncio.get_running_loop().call_soon(load.stop)
         return await load.open([time.monotonic() + 3600])
 
@@ -121,7 +130,7 @@ def test_a_key_shift_moves_the_hot_key() -> None:
     def hottest(shift: int) -> int:
         executor = Executor(files.load("hot-key"), Noop(), 0, 1)
         executor.key_shift = shift
-        asyncio.run(Load(executor.execute, executor.choose).closed(1, count=200))
+        asyncio.run(LoadLoop(executor.execute, executor.choose).closed(1, count=200))
         return statistics.mode(executor.writes.key)
 
     assert hottest(1_382) == (hottest(0) + 382) % files.load("hot-key").count
@@ -132,7 +141,7 @@ def test_a_corrupt_value_aborts_the_run() -> None:
         async def read(self, key: str) -> list[bytes]:
             return [self.data[key][0][:-1] + b"?"]
 
-    with pytest.raises(Corrupt, match="never written"):
+    with pytest.raises(CorruptValue, match="never written"):
         run("c", Corrupting())
 
 
@@ -144,7 +153,7 @@ def test_scans_must_be_sorted_and_complete(fake: FakeAsyncClient) -> None:
     step = 2
     assert run("e", Mangling("", "a", groups=1))[0].errors["IncompleteScan"]
     step = -1
-    with pytest.raises(Corrupt, match="a scan"):
+    with pytest.raises(CorruptValue, match="a scan"):
         run("e", Mangling("", "b", groups=1))
 
 
@@ -168,7 +177,7 @@ def test_fields_merge_by_maximum() -> None:
 
 
 def test_the_tasks_of_a_worker_share_one_causal_context(fake: FakeAsyncClient) -> None:
-    async def calls(driver: Driver) -> list[bytes]:
+    async def calls(driver: StoreDriver) -> list[bytes]:
         await driver.read("k")
         await asyncio.create_task(driver.update("k", b"1"))
         await driver.update("k", b"2")

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from dynamo.bench import goal
-from dynamo.bench.engine.check import Findings
+from dynamo.bench.engine.check import CheckResult
 from dynamo.bench.engine.loops import OUTCOMES
 from dynamo.bench.results.document import run_document
 from dynamo.bench.results.report import run_report
@@ -25,7 +25,7 @@ def ops(
 
 
 def verdict(rows: list[Row], p99_s: float = 0.02, busy: float = 0.2) -> str:
-    return goal.judge([measured(rows, busy, p99_s=p99_s)], p99_s)[0]
+    return goal.evaluate([measured(rows, busy, p99_s=p99_s)], p99_s)[0]
 
 
 @pytest.mark.parametrize("outcome", OUTCOMES[1:])
@@ -71,7 +71,7 @@ def test_a_saturated_worker_invalidates_only_an_open_loop() -> None:
 @pytest.mark.parametrize(("lost", "text"), [([], "76.0%"), (["key 1"], "wrong data")])
 def test_a_failed_run_leads_with_the_failure(p99_s: float, lost: list[str], text: str) -> None:
     rows = ops(100) + ops(24, kind="update") + ops(76, "refused", kind="update")
-    repeat = measured(rows, p99_s=p99_s) | {"check": Findings(keys=9, lost=lost).to_json()}
+    repeat = measured(rows, p99_s=p99_s) | {"check": CheckResult(keys=9, lost=lost).to_json()}
     result = run_document(replace(SETTINGS, p99_s=p99_s), load("a"), [repeat], "")
     verdicts = run_report(goal.conclude(result) if p99_s else result).verdicts
     assert text in verdicts[0][1]

@@ -18,13 +18,13 @@ pytestmark = pytest.mark.thorough
 
 
 def result(**changed: Any) -> dict[str, Any]:
-    fate = {"ok": 9_999, "failed": 1, "slowest_ms": 900.0, "p50_ms": 3.0, "p99_ms": 8.0}
+    phase = {"ok": 9_999, "failed": 1, "slowest_ms": 900.0, "p50_ms": 3.0, "p99_ms": 8.0}
     defaults = {
-        "calm": fate, "dead": fate, "cut": fate, "heals_s": [0.3] * 98 + [29.0, 31.0],
+        "calm": phase, "dead": phase, "cut": phase, "heals_s": [0.3] * 98 + [29.0, 31.0],
         "back_equal_s": 1.2, "config": {**vars(outage.Config())},
     }  # fmt: skip
     return defaults | {
-        name: fate | value if name in defaults else value for name, value in changed.items()
+        name: phase | value if name in defaults else value for name, value in changed.items()
     }
 
 

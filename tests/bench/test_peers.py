@@ -14,13 +14,13 @@ import pytest
 
 from bench import __main__ as command
 from bench.common.machine import ROOT, descendants
-from bench.common.stores import STORES, promise, store
+from bench.common.stores import STORES, guarantee, store
 from bench.load import measure
 from bench.peers import etcd, servers
+from bench.peers.connection import Connection
 from bench.peers.nats import NatsDriver
-from bench.peers.redis import NotReplicated, Pipe
-from bench.peers.suite import Config, entrants
-from bench.peers.wire import Wire
+from bench.peers.redis import NotReplicated, Pipeline
+from bench.peers.suite import Config, candidates
 from dynamo.bench.engine.drivers import connected
 from dynamo.bench.results.report import others_busy
 
@@ -38,7 +38,7 @@ def test_a_missing_store_has_install_instructions() -> None:
 def test_only_installed_stores_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.peers.etcd.Etcd.missing", lambda self: "not installed: x")
     base = Config(("dynamo", "etcd", "rocksdb"))
-    present, missing = entrants(base)
+    present, missing = candidates(base)
     assert [(e.name, e.durability) for e in present] == [
         ("dynamo", "fsync"), ("rocksdb", "fsync"), ("dynamo", "interval"), ("rocksdb", "interval"),
     ]  # fmt: skip
@@ -59,8 +59,8 @@ def test_nats_responses_are_parsed_across_chunks() -> None:
     async def asked(piece: int) -> list[list[bytes]]:
         driver = NatsDriver(0, 1.0, direct=True)
         driver._loop = asyncio.get_running_loop()
-        driver._wire = Wire(driver._arrived, driver._broken)
-        driver._wire.connection_made(Sent())  # type: ignore[arg-type]
+        driver._connection = Connection(driver._on_data, driver._on_lost)
+        driver._connection.connection_made(Sent())  # type: ignore[arg-type]
         reads = [asyncio.ensure_future(driver.read(key)) for key in ("a", "b", "c")]
         await asyncio.sleep(0)
         there = b"NATS/1.0\r\nNats-Subject: x\r\n\r\n"
@@ -72,7 +72,7 @@ def test_nats_responses_are_parsed_across_chunks() -> None:
             received += b"HMSG %s%d 1 %s\r\n" % (driver._inbox.encode(), number, sizes)
             received += head + value + b"\r\n"
         for at in range(0, len(received), piece):
-            driver._arrived(received[at : at + piece])
+            driver._on_data(received[at : at + piece])
         return list(await asyncio.gather(*reads))
 
     for piece in (1, 7, 10_000):
@@ -83,11 +83,11 @@ def test_writes_to_redis_share_a_wait_and_fail_without_a_replica() -> None:
     pytest.importorskip("hiredis", reason="needs the peers extra")
 
     async def write_with(replicas: bytes) -> tuple[int, list[Any]]:
-        pipe, sent = Pipe(True, 1.0), Sent()
-        pipe.wire.connection_made(sent)  # type: ignore[arg-type]
-        calls = [pipe.ask("SET", f"k{number}", b"v") for number in range(3)]
+        pipe, sent = Pipeline(True, 1.0), Sent()
+        pipe.connection.connection_made(sent)  # type: ignore[arg-type]
+        calls = [pipe.request("SET", f"k{number}", b"v") for number in range(3)]
         await asyncio.sleep(0.001)
-        pipe._arrived(b"+OK\r\n-ERR no memory\r\n+OK\r\n:" + replicas + b"\r\n")
+        pipe._on_data(b"+OK\r\n-ERR no memory\r\n+OK\r\n:" + replicas + b"\r\n")
         return sent.data.count(b"WAIT"), await asyncio.gather(*calls, return_exceptions=True)
 
     waits, answers = asyncio.run(write_with(b"1"))
@@ -103,7 +103,7 @@ def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     monkeypatch.setattr(measure, "NOOP_SECONDS", 0.1)
     words = "peers --stores rocksdb --seconds 0.1 --warm-up 0 --repeats 1 --durability interval"
     code = command.main([*words.split(), "--keys", "20", "--out", str(tmp_path)])
-    assert code in (command.FINE, command.NOT_VALID)
+    assert code in (command.OK, command.NOT_VALID)
     result = json.loads((tmp_path / "result.json").read_text())
     assert [(cell["workload"], cell["in_flight"]) for cell in result["cells"]] == [
         ("get", 1), ("put", 1),
@@ -112,7 +112,7 @@ def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     (table,) = command.report_of(result).tables  # a terminal may wrap the printed cells
     assert all("one at a time" in row[-1] for row in table.rows)
     assert "RocksDB local" in capsys.readouterr().out
-    assert command.main(["verify", str(tmp_path)]) == command.FINE
+    assert command.main(["verify", str(tmp_path)]) == command.OK
 
 
 def test_a_busy_machine_is_reported() -> None:
@@ -137,8 +137,8 @@ def test_etcd_messages_round_trip() -> None:
 
 
 def test_the_guarantee_names_the_consistency_levels() -> None:
-    assert promise(3, "fsync", {}).startswith("synced to disk on 2 of 3")
-    assert "reads from 1" in promise(3, "memory", {"r": 1, "w": 3})
+    assert guarantee(3, "fsync", {}).startswith("synced to disk on 2 of 3")
+    assert "reads from 1" in guarantee(3, "memory", {"r": 1, "w": 3})
 
 
 # --- Real ones ---

@@ -16,7 +16,7 @@ from bench.common import machine
 from bench.load import quick
 from bench.micro import components as micro
 from dynamo.bench.results.hdr import Latencies
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 
 SHORT = quick.Config(in_flight=8, seconds=None, ops=50)
 
@@ -89,7 +89,7 @@ def test_a_wrong_or_missing_value_ends_the_run(lost: bool) -> None:
         return None if lost and key == shelf.rot else shelf.data[key]
 
     shelf.get = get  # type: ignore[method-assign]
-    with pytest.raises(Corrupt, match="bench-210"):
+    with pytest.raises(CorruptValue, match="bench-210"):
         asyncio.run(quick.puts_and_gets(shelf, SHORT))
 
 
@@ -122,7 +122,7 @@ def test_micro_measures_every_piece(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["micro", "--seconds", "0.001", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     names = [row["name"] for row in result["pieces"]]
-    assert len(names) == len(set(names)) == len(micro.pieces())
+    assert len(names) == len(set(names)) == len(micro.all_cases())
     assert all(0 < row["best_us"] <= row["median_us"] for row in result["pieces"])
     assert "step: get" in str(command.report_of(result))
 

@@ -156,7 +156,7 @@ def test_a_short_open_loop_through_a_fault_is_measured_checked_and_drawn(
     faults = ["--faults", "kill n3 @ 0.4s; start n3 @ 0.6s"]
     code = command.main([*words.split(), *faults])
     shown = capsys.readouterr().out
-    assert code in (command.FINE, command.NOT_VALID)  # a busy machine may send late
+    assert code in (command.OK, command.NOT_VALID)  # a busy machine may send late
     assert "Data check: no errors" in shown
     result = json.loads((tmp_path / "result.json").read_text())
     each = result["repeats"][0]
@@ -169,7 +169,7 @@ def test_a_short_open_loop_through_a_fault_is_measured_checked_and_drawn(
     assert page.count("<svg") == 6
     assert "http" not in page.replace("http://www.w3.org/", "")  # names of formats, not fetched
     assert "Availability during faults" in page
-    assert command.main(["verify", str(tmp_path)]) == command.FINE
+    assert command.main(["verify", str(tmp_path)]) == command.OK
     assert "within 1%" in capsys.readouterr().out
 
 
@@ -191,7 +191,7 @@ def test_a_closed_loop_of_carts_keeps_every_item(
 @pytest.mark.net
 def test_scale_reads_back_a_directly_filled_ring(capsys: pytest.CaptureFixture[str]) -> None:
     words = "scale --nodes 2 --keys 300 --seconds 0.1 --repeats 1 --json"
-    assert command.main(words.split()) == command.FINE
+    assert command.main(words.split()) == command.OK
     (row,) = command.report_of(json.loads(capsys.readouterr().out)).tables[0].rows
     assert row[:2] == ["2", "300"]
     assert "0" not in row

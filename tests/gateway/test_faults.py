@@ -12,7 +12,7 @@ import pytest
 
 import dynamo
 from dynamo.bench.engine.check import verify
-from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, Reads, Writes
+from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, ReadLog, WriteLog
 from tests.support.gateway import Api, until
 from tests.support.serving import served
 
@@ -30,7 +30,7 @@ class Caller:
 
     def __init__(self, number, apis):
         self.number, self.apis, self.rng = number, apis, random.Random(number)
-        self.writes, self.reads, self.increments = Writes(), Reads(), Counter()
+        self.writes, self.reads, self.increments = WriteLog(), ReadLog(), Counter()
         self._avoided, self._requests = {}, 0
 
     def send(self, method, path, *value, **headers):

@@ -15,7 +15,7 @@ _TFD_NONBLOCK = os.O_NONBLOCK
 _ABSOLUTE = 1
 
 
-class Alarm:
+class PreciseTimer:
     """Wakes the event loop at a `time.monotonic()` value, using a Linux timerfd."""
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class Alarm:
         self._future: asyncio.Future[None] | None = None
         self._descriptor = _timer_descriptor()
         if self._descriptor >= 0:
-            self._loop.add_reader(self._descriptor, self._rang)
+            self._loop.add_reader(self._descriptor, self._expired)
 
     async def until(self, at: float) -> None:
         left = at - time.monotonic()
@@ -45,7 +45,7 @@ class Alarm:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def _rang(self) -> None:
+    def _expired(self) -> None:
         try:
             os.read(self._descriptor, 8)
         except BlockingIOError:

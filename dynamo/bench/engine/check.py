@@ -21,7 +21,7 @@ from itertools import pairwise
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
-from dynamo.bench.engine.drivers import PREFIX, Driver, Fields, Spec, connected
+from dynamo.bench.engine.drivers import PREFIX, Fields, Spec, StoreDriver, connected
 from dynamo.bench.engine.history import ACKED, FAILED, History
 from dynamo.bench.engine.loops import for_each, run_interruptible
 from dynamo.bench.engine.pool import Progress
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Findings:
+class CheckResult:
     """How much was checked, and a description of each problem."""
 
     keys: int = 0
@@ -59,16 +59,16 @@ class Findings:
         return vars(self) | counts | {"good": self.good, "examples": examples}
 
 
-def visit(
+def call_for_keys(
     spec: Spec,
     keys: Collection[int],
-    call: Callable[[Driver, str], Awaitable[T]],
+    call: Callable[[StoreDriver, str], Awaitable[T]],
     progress: Callable[[float], None],
 ) -> dict[int, T]:
     """Make a call for each key over a new connection, and return the results."""
     results: dict[int, T] = {}
 
-    async def one(driver: Driver, key: int) -> None:
+    async def one(driver: StoreDriver, key: int) -> None:
         results[key] = await call(driver, f"{PREFIX}{key}")
         if len(results) % 100 == 1:
             progress(len(results) / len(keys))
@@ -83,13 +83,13 @@ def visit(
 
 def check(
     spec: Spec, workload: Workload, history: History, progress: Progress, keys_max: int
-) -> Findings:
+) -> CheckResult:
     """Read back the written keys, or a random sample of `keys_max`, and check the history."""
     written = sorted(history.by_key())
     keys = random.Random(0).sample(written, min(keys_max, len(written)))
 
-    def read(call: Callable[[Driver, str], Awaitable[T]]) -> dict[int, T]:
-        return visit(spec, keys, call, lambda share: progress("Checking the data", share))
+    def read(call: Callable[[StoreDriver, str], Awaitable[T]]) -> dict[int, T]:
+        return call_for_keys(spec, keys, call, lambda share: progress("Checking the data", share))
 
     if workload.adds:
         findings = verify_fields(
@@ -105,10 +105,10 @@ def check(
     return findings
 
 
-def verify(history: History, final: Mapping[int, list[Tag]]) -> Findings:
+def verify(history: History, final: Mapping[int, list[Tag]]) -> CheckResult:
     """Check a history of plain values. `final` holds each key's values after the run."""
     writes, reads = sum(map(len, history.writes.values())), sum(map(len, history.reads.values()))
-    findings = Findings(len(final), writes, reads, sum(len(tags) > 1 for tags in final.values()))
+    findings = CheckResult(len(final), writes, reads, sum(len(tags) > 1 for tags in final.values()))
     by_key = history.by_key()
     by_checksum: dict[int, dict[int, list[Tag]]] = {}
 
@@ -222,7 +222,7 @@ def _seen_by_writers(history: History, keys: set[int]) -> dict[Tag, set[Tag]]:
     return seen
 
 
-def verify_fields(history: History, final: Mapping[int, Fields], adds: str) -> Findings:
+def verify_fields(history: History, final: Mapping[int, Fields], adds: str) -> CheckResult:
     """Check carts and counters: each field lies between its acknowledged and attempted counts."""
     acked: dict[int, Fields] = defaultdict(dict)
     attempted: dict[int, Fields] = defaultdict(dict)
@@ -233,7 +233,7 @@ def verify_fields(history: History, final: Mapping[int, Fields], adds: str) -> F
                 acked[key][name] = log.content[seq]
             if log.state[seq] != FAILED or adds == "count":
                 attempted[key][name] = log.content[seq]
-    findings = Findings(len(final), sum(map(len, history.writes.values())))
+    findings = CheckResult(len(final), sum(map(len, history.writes.values())))
     for key, fields in final.items():
         for name, count in acked[key].items():
             if fields.get(name, 0) < count:

@@ -16,7 +16,7 @@ Spec = dict[str, Any]  # a driver's class and arguments, in a form that can be s
 PREFIX = "user"  # key number n is stored as f"{PREFIX}{n}"
 
 
-class Driver(ABC):
+class StoreDriver(ABC):
     """One connection to a store."""
 
     @classmethod
@@ -63,10 +63,10 @@ class Driver(ABC):
 
 
 @asynccontextmanager
-async def connected(spec: Spec) -> AsyncIterator[Driver]:
+async def connected(spec: Spec) -> AsyncIterator[StoreDriver]:
     """Create and connect the driver that `spec` describes."""
     arguments = dict(spec)
-    driver: Driver = resolve_name(arguments.pop("driver"))(**arguments)
+    driver: StoreDriver = resolve_name(arguments.pop("driver"))(**arguments)
     await driver.connect()
     try:
         yield driver
@@ -83,7 +83,7 @@ def merge_fields(siblings: Iterable[Fields]) -> Fields:
     return merged
 
 
-class DynamoDriver(Driver):
+class DynamoDriver(StoreDriver):
     """An asyncio client. All its tasks share one causal context, as the data check assumes."""
 
     def __init__(

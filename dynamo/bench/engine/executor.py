@@ -10,12 +10,12 @@ from itertools import accumulate
 from time import monotonic
 from zlib import crc32
 
-from dynamo.bench.engine.drivers import PREFIX, Driver
-from dynamo.bench.engine.history import ACKED, FAILED, Reads, Writes
+from dynamo.bench.engine.drivers import PREFIX, StoreDriver
+from dynamo.bench.engine.history import ACKED, FAILED, ReadLog, WriteLog
 from dynamo.bench.engine.loops import MAYBE, OK
 from dynamo.bench.workloads.definition import KINDS, Workload
 from dynamo.bench.workloads.generators import Latest
-from dynamo.bench.workloads.values import Corrupt, generate, identify
+from dynamo.bench.workloads.values import CorruptValue, generate, identify
 
 ITEMS_PER_CART = 20  # per writer, which then starts a new cart so that values stay small
 STRIDE = 1_000_000_000  # separates the key numbers that different writers insert
@@ -28,8 +28,8 @@ class IncompleteScan(Exception):
 class Executor:
     """The operations of one writer."""
 
-    def __init__(self, workload: Workload, driver: Driver, writer: int, seed: int) -> None:
-        self.writes, self.reads = Writes(), Reads()
+    def __init__(self, workload: Workload, driver: StoreDriver, writer: int, seed: int) -> None:
+        self.writes, self.reads = WriteLog(), ReadLog()
         self.errors: Counter[str] = Counter()
         self.key_shift = 0  # rotates the loaded keys, so that other ones are hot
         self._workload, self._driver, self._writer = workload, driver, writer
@@ -51,7 +51,7 @@ class Executor:
         key = (key + self.key_shift) % loaded if key < loaded else self._inserted[key - loaded]
         try:
             await self._calls[kind](key)
-        except Corrupt:
+        except CorruptValue:
             raise
         except Exception as error:
             self.errors[type(error).__name__] += 1
@@ -62,10 +62,12 @@ class Executor:
         if self._workload.adds:
             await self._driver.fields(f"{PREFIX}{self._cart(key)}")
         else:
-            self._note_read(key, monotonic(), await self._driver.read(f"{PREFIX}{key}"))
+            self._record_read(key, monotonic(), await self._driver.read(f"{PREFIX}{key}"))
 
-    def _note_read(self, key: int, begun: float, values: list[bytes]) -> None:
-        self.reads.note(key, begun, monotonic(), [identify(self._workload, key, v) for v in values])
+    def _record_read(self, key: int, begun: float, values: list[bytes]) -> None:
+        self.reads.record(
+            key, begun, monotonic(), [identify(self._workload, key, v) for v in values]
+        )
 
     async def _scan(self, key: int) -> None:
         workload = self._workload
@@ -73,7 +75,7 @@ class Executor:
         rows = await self._driver.scan(f"{PREFIX}{key}", limit)
         keys = [number for number, _ in rows]
         if keys != sorted({number for number in keys if number >= key})[:limit]:
-            raise Corrupt(f"a scan of {limit} rows from key {key} returned {keys!r:.60}")
+            raise CorruptValue(f"a scan of {limit} rows from key {key} returned {keys!r:.60}")
         for number, values in rows:
             for value in values:
                 identify(workload, number, value)
@@ -121,7 +123,7 @@ class Executor:
         begun, seqs = monotonic(), list[int]()
 
         def change(values: list[bytes]) -> bytes:
-            self._note_read(key, begun, values)
+            self._record_read(key, begun, values)
             seq, value = self._begin_write(key)
             seqs.append(seq)
             return value

@@ -14,7 +14,7 @@ UNKNOWN, ACKED, FAILED = range(3)  # states of a write; an UNKNOWN write may hav
 EXTRAS_MAX = 100_000  # reads per worker whose siblings are recorded
 
 
-class Writes(Columns):
+class WriteLog(Columns):
     """One worker's writes, indexed by sequence number."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Writes(Columns):
         self.ended[seq], self.state[seq] = now, state
 
 
-class Reads(Columns):
+class ReadLog(Columns):
     """One worker's successful reads. The columns hold the first value, and `extras` the rest."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Reads(Columns):
         self.writer, self.seq, self.several = array("i"), array("q"), array("b")
         self.extras: dict[int, list[Tag]] = {}
 
-    def note(self, key: int, begun: float, ended: float, tags: list[Tag]) -> None:
+    def record(self, key: int, begun: float, ended: float, tags: list[Tag]) -> None:
         if len(tags) > 1 and len(self.extras) < EXTRAS_MAX:
             self.extras[len(self.key)] = tags[1:]
         writer, seq = tags[0] if tags else (ABSENT, ABSENT)
@@ -65,8 +65,8 @@ class History:
     """All writes and reads on one store, by writer id."""
 
     def __init__(self) -> None:
-        self.writes: dict[int, Writes] = {}
-        self.reads: dict[int, Reads] = {}
+        self.writes: dict[int, WriteLog] = {}
+        self.reads: dict[int, ReadLog] = {}
         self.writer_ids = count()
         self.complete = True  # False if a worker exited without reporting
 

@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Self, TypeVar
 
-from dynamo.bench.engine.alarm import Alarm
+from dynamo.bench.engine.alarm import PreciseTimer
 
 # "maybe" is a failed write that may have been applied. "unsent" means that the loop was too far
 # behind, and "unanswered" that the driver had not returned well after the timeout.
@@ -50,7 +50,7 @@ class Columns:
         return log
 
 
-class Ops(Columns):
+class OpLog(Columns):
     """The type and outcome of each operation, and when it was due, sent and finished."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Ops(Columns):
     def __iter__(self) -> Iterator[tuple[int, int, float, float, float]]:
         return zip(self.kind, self.outcome, self.due, self.sent, self.ended, strict=True)
 
-    def note(self, kind: int, outcome: int, due: float, sent: float, ended: float) -> None:
+    def record(self, kind: int, outcome: int, due: float, sent: float, ended: float) -> None:
         if len(self.kind) >= OPS_MAX:
             raise ValueError(f"more than {OPS_MAX:,} operations in one process: shorten the run")
         self.kind.append(kind)
@@ -70,7 +70,7 @@ class Ops(Columns):
         self.ended.append(ended)
 
 
-class Load:
+class LoadLoop:
     """One run of a loop. `choose` picks an operation type, and `execute` returns its outcome.
 
     An exception from `execute` stops the loop and is raised once the other operations finish.
@@ -82,7 +82,7 @@ class Load:
         choose: Callable[[], int] = lambda: 0,
         timeout_s: float = 10.0,
     ) -> None:
-        self.ops = Ops()
+        self.ops = OpLog()
         self._execute, self._choose, self._timeout_s = execute, choose, timeout_s
         self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None
@@ -92,9 +92,9 @@ class Load:
         """Send no more operations."""
         self._stopped = True
 
-    async def open(self, schedule: Iterable[float]) -> Ops:
+    async def open(self, schedule: Iterable[float]) -> OpLog:
         """Send an operation at each `time.monotonic()` value in the schedule."""
-        alarm = Alarm()
+        alarm = PreciseTimer()
         try:
             for number, due in enumerate(schedule):
                 while (now := time.monotonic()) < due and not self._stopped:
@@ -102,7 +102,7 @@ class Load:
                 if self._stopped:
                     break
                 if len(self._tasks) >= IN_FLIGHT_MAX or now - due > self._timeout_s:
-                    self.ops.note(self._choose(), UNSENT, due, due, due)
+                    self.ops.record(self._choose(), UNSENT, due, due, due)
                 else:
                     self._track(asyncio.create_task(self._perform(due)))
                 if number % BATCH == 0:
@@ -111,7 +111,7 @@ class Load:
             alarm.close()
         return await self._drain()
 
-    async def closed(self, in_flight: int, seconds: float = math.inf, count: int = 0) -> Ops:
+    async def closed(self, in_flight: int, seconds: float = math.inf, count: int = 0) -> OpLog:
         """Keep `in_flight` operations running, for `seconds` or for `count` operations."""
         until = time.monotonic() + seconds
         tickets = iter(range(count or OPS_MAX + 1))
@@ -133,7 +133,7 @@ class Load:
         try:
             outcome = await self._execute(kind)
         finally:
-            self.ops.note(kind, outcome, due, sent, time.monotonic())
+            self.ops.record(kind, outcome, due, sent, time.monotonic())
 
     def _track(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
@@ -145,7 +145,7 @@ class Load:
             self._error = self._error or error
             self.stop()
 
-    async def _drain(self) -> Ops:
+    async def _drain(self) -> OpLog:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self._timeout_s + DRAIN_S)
         for task in self._tasks:

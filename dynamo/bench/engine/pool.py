@@ -13,12 +13,12 @@ from multiprocessing.connection import Connection, Pipe, wait
 from msgspec import DecodeError, msgpack
 
 from dynamo.bench.engine.drivers import Spec
-from dynamo.bench.engine.history import History, Reads, Writes
-from dynamo.bench.engine.worker import Command, Plan, Reply, Settings
+from dynamo.bench.engine.history import History, ReadLog, WriteLog
+from dynamo.bench.engine.worker import Command, LoadSettings, Reply, WorkerPlan
 from dynamo.bench.workloads.definition import Workload
-from dynamo.bench.workloads.values import Corrupt
+from dynamo.bench.workloads.values import CorruptValue
 
-SILENCE_S = 90.0  # how long a worker may be silent when a reply is due
+REPLY_TIMEOUT_S = 90.0  # how long a worker may be silent when a reply is due
 STOP_S = 15.0  # covers the longest request timeout
 LEAD_S = 0.2  # for all workers to receive a command before the first operation
 Progress = Callable[[str, float], None]  # the current activity, and the share of it that is done
@@ -28,7 +28,7 @@ class WorkerFailed(Exception):
     """A worker process exited, hung, or could not reach the store."""
 
 
-class Pool:
+class WorkerPool:
     """The workers of one benchmark. Create it with `workers`."""
 
     def __init__(self, workload: Workload, history: History, progress: Progress) -> None:
@@ -39,7 +39,7 @@ class Pool:
         self._replies: list[Reply] = []
 
     def spawn(self, drivers: Sequence[Spec], seed: int) -> None:
-        command = [sys.executable, "-P", "-m", Plan.__module__]
+        command = [sys.executable, "-P", "-m", WorkerPlan.__module__]
         env = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
         for number, driver in enumerate(drivers):
             ours, theirs = Pipe()
@@ -47,7 +47,7 @@ class Pool:
                 process = subprocess.Popen(command, stdin=theirs.fileno(), env=env, process_group=0)
             self.processes.append(process)
             writer = self._writers[ours] = next(self.history.writer_ids)
-            self._send(ours, Plan(driver, self.workload, writer, number, len(drivers), seed))
+            self._send(ours, WorkerPlan(driver, self.workload, writer, number, len(drivers), seed))
         self.finish()
 
     def load(self) -> None:
@@ -57,7 +57,7 @@ class Pool:
                 self._send(link, Command("load"))
             self.finish()
 
-    def start(self, settings: Settings) -> float:
+    def start(self, settings: LoadSettings) -> float:
         """Start a run, and return when its warm-up ends."""
         start = time.monotonic() + LEAD_S + settings.warm_up_s
         for link in self._writers:
@@ -71,7 +71,7 @@ class Pool:
             self._progress(activity, (now - began) / (until - began))
             self._receive(min(0.25, until - now))
 
-    def finish(self, patience_s: float = SILENCE_S) -> list[Reply]:
+    def finish(self, patience_s: float = REPLY_TIMEOUT_S) -> list[Reply]:
         """Wait for the replies to the last command."""
         while self._pending:
             if not self._receive(patience_s):
@@ -87,7 +87,7 @@ class Pool:
                 with suppress(OSError):
                     link.send_bytes(msgpack.encode(Command("stop")))
             while self._pending:
-                with suppress(WorkerFailed, Corrupt):
+                with suppress(WorkerFailed, CorruptValue):
                     self.finish(STOP_S)
             with suppress(subprocess.TimeoutExpired):
                 for process in self.processes:
@@ -100,7 +100,7 @@ class Pool:
             for link in self._writers:
                 link.close()
 
-    def _send(self, link: Connection, message: Plan | Command) -> None:
+    def _send(self, link: Connection, message: WorkerPlan | Command) -> None:
         self._pending.append(link)
         with suppress(OSError):  # `_receive` reports a worker that has exited
             link.send_bytes(msgpack.encode(message))
@@ -117,22 +117,22 @@ class Pool:
                 continue
             if reply.writes:
                 writer = self._writers[link]
-                self.history.writes[writer] = Writes.unpack(reply.writes)
-                self.history.reads[writer] = Reads.unpack(reply.reads)
+                self.history.writes[writer] = WriteLog.unpack(reply.writes)
+                self.history.reads[writer] = ReadLog.unpack(reply.reads)
                 self.history.reads[writer].extras = reply.extras
             self._pending.remove(link)
             self._replies.append(reply)
             if reply.failure:
-                raise (Corrupt if reply.corrupt else WorkerFailed)(reply.failure)
+                raise (CorruptValue if reply.corrupt else WorkerFailed)(reply.failure)
         return bool(ready)
 
 
 @contextmanager
 def workers(
     drivers: Sequence[Spec], workload: Workload, seed: int, history: History, progress: Progress
-) -> Iterator[Pool]:
+) -> Iterator[WorkerPool]:
     """Run one worker per driver. `history` is up to date afterwards, even after an interrupt."""
-    pool = Pool(workload, history, progress)
+    pool = WorkerPool(workload, history, progress)
     try:
         pool.spawn(drivers, seed)
         yield pool

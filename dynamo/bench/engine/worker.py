@@ -20,16 +20,16 @@ from msgspec import Struct, field, msgpack
 
 from dynamo.bench.engine.drivers import Spec, connected
 from dynamo.bench.engine.executor import Executor
-from dynamo.bench.engine.loops import Load, for_each
+from dynamo.bench.engine.loops import LoadLoop, for_each
 from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.generators import arrivals
-from dynamo.bench.workloads.values import Corrupt, Tag
+from dynamo.bench.workloads.values import CorruptValue, Tag
 
 PROGRESS_KEYS = 20  # keys loaded between progress messages
 
 
 @dataclass(frozen=True)
-class Settings:
+class LoadSettings:
     """The load of all workers together. A `rate` of 0 selects a closed loop of `in_flight`."""
 
     rate: float = 2_000.0
@@ -45,7 +45,7 @@ class Settings:
     log: str = ""  # the folder for operation logs
 
 
-class Plan(Struct):
+class WorkerPlan(Struct):
     """The first message to a worker."""
 
     driver: Spec
@@ -60,7 +60,7 @@ class Command(Struct):
     """`verb` is "load", "run" or "stop". Each of the first two gets a Reply."""
 
     verb: str
-    settings: Settings = Settings()
+    settings: LoadSettings = LoadSettings()
     start: float = 0.0  # when the warm-up ends, by `time.monotonic()`
 
 
@@ -82,9 +82,9 @@ class Worker:
 
     def __init__(self, parent: Connection) -> None:
         self._parent = parent
-        self._plan = msgpack.decode(parent.recv_bytes(), type=Plan)
+        self._plan = msgpack.decode(parent.recv_bytes(), type=WorkerPlan)
         self._commands: asyncio.Queue[Command] = asyncio.Queue()
-        self._load: Load | None = None
+        self._load: LoadLoop | None = None
         self._stopped = False
 
     def send(self, message: Reply | int) -> None:
@@ -117,7 +117,9 @@ class Worker:
                     elif not self._stopped:
                         reply = await self._run(executor, command.settings, command.start)
                 except Exception as error:
-                    reply = Reply(failure=str(error) or repr(error), corrupt=type(error) is Corrupt)
+                    reply = Reply(
+                        failure=str(error) or repr(error), corrupt=type(error) is CorruptValue
+                    )
                 reply.writes, reply.reads = executor.writes.pack(), executor.reads.pack()
                 reply.extras = executor.reads.extras
                 self.send(reply)
@@ -131,9 +133,9 @@ class Worker:
         keys = range(self._plan.number, self._plan.workload.count, self._plan.workers)
         await for_each(takewhile(lambda _: not self._stopped, keys), store)
 
-    async def _run(self, executor: Executor, settings: Settings, start: float) -> Reply:
+    async def _run(self, executor: Executor, settings: LoadSettings, start: float) -> Reply:
         plan, began, end = self._plan, start - settings.warm_up_s, start + settings.seconds
-        load = self._load = Load(executor.execute, executor.choose, settings.timeout_s)
+        load = self._load = LoadLoop(executor.execute, executor.choose, settings.timeout_s)
         executor.errors.clear()
         executor.key_shift = settings.key_shift
         gc.collect()

@@ -8,18 +8,18 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo.bench.engine.loops import OUTCOMES, Ops
+from dynamo.bench.engine.loops import OUTCOMES, OpLog
 from dynamo.bench.workloads.definition import KINDS
 
 FOLDER = "operations"
 
 
-class Operation(NamedTuple):
-    """A row of the log. `fate` is the outcome."""
+class LoggedOperation(NamedTuple):
+    """A row of the log."""
 
     process: int
     kind: str
-    fate: str
+    outcome: str
     due_s: float
     sent_s: float
     ended_s: float
@@ -32,23 +32,25 @@ def clear(place: Path) -> None:
         path.unlink()
 
 
-def write(place: Path, workers: Sequence[Ops], start: float) -> int:
+def write(place: Path, workers: Sequence[OpLog], start: float) -> int:
     """Write the next log file, and return its number."""
     number = len(list(place.glob("*.csv.gz"))) + 1
     with gzip.open(place / f"{number}.csv.gz", "wt", compresslevel=1, encoding="ascii") as file:
-        file.write(",".join(Operation._fields) + "\n")
+        file.write(",".join(LoggedOperation._fields) + "\n")
         for process, ops in enumerate(workers):
             file.writelines(
-                f"{process},{KINDS[kind]},{OUTCOMES[fate]},"
+                f"{process},{KINDS[kind]},{OUTCOMES[outcome]},"
                 f"{due - start:.6f},{sent - start:.6f},{ended - start:.6f}\n"
-                for kind, fate, due, sent, ended in ops
+                for kind, outcome, due, sent, ended in ops
             )
     return number
 
 
-def read(place: Path, number: int) -> Iterator[Operation]:
+def read(place: Path, number: int) -> Iterator[LoggedOperation]:
     with gzip.open(place / f"{number}.csv.gz", "rt", encoding="ascii") as file:
         rows = csv.reader(file)
         next(rows)
-        for process, kind, fate, due_s, sent_s, ended_s in rows:
-            yield Operation(int(process), kind, fate, *map(float, (due_s, sent_s, ended_s)))
+        for process, kind, outcome, due_s, sent_s, ended_s in rows:
+            yield LoggedOperation(
+                int(process), kind, outcome, *map(float, (due_s, sent_s, ended_s))
+            )

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from pathlib import Path
 
-from dynamo.bench.results.plots import Picture
+from dynamo.bench.results.plots import Plot
 from dynamo.bench.results.report import Report, Table
 from dynamo.bench.results.summary import Json
 
@@ -29,7 +29,7 @@ pre { background: #f6f6f6; padding: .8rem; overflow-x: auto; font-size: 12.5px }
 
 
 CLASSES = {True: "good", False: "bad", None: "warning"}
-Section = tuple[Json, Report, list[Picture]]
+Section = tuple[Json, Report, list[Plot]]
 
 
 def save(result: Json, folder: Path) -> Path:
@@ -59,7 +59,7 @@ def write(sections: Sequence[Section], folder: Path, png: bool = False) -> list[
     return written
 
 
-def _section(result: Json, report: Report, pictures: list[Picture]) -> Iterator[str]:
+def _section(result: Json, report: Report, pictures: list[Plot]) -> Iterator[str]:
     yield f"<h2>{escape(report.title)}</h2>"
     for good, text in report.verdicts:
         yield f"<p class='{CLASSES[good]}'>{escape(text)}</p>"

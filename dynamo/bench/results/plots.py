@@ -39,7 +39,7 @@ NAMES = {"p50_ms": "p50", "p95_ms": "p95", "p99_ms": "p99", "p999_ms": "p99.9", 
 
 
 @dataclass
-class Picture:
+class Plot:
     """A matplotlib figure, with its file name and caption."""
 
     name: str
@@ -67,7 +67,7 @@ def styled() -> Iterator[None]:
 
 
 @styled()
-def of_run(result: Json) -> list[Picture]:
+def of_run(result: Json) -> list[Plot]:
     """Return the plots that apply to a run."""
     if "series" not in result["repeats"][0] or not _kinds(result):
         return []
@@ -169,7 +169,7 @@ def draw_marks(axes: Sequence[Any], result: Json) -> None:
         axes[0].set_title(axes[0].get_title(loc="left"), pad=12 + 11 * min(3, len(marks)))
 
 
-def throughput(result: Json) -> Picture:
+def throughput(result: Json) -> Plot:
     """Acknowledged operations and failures per second, over time."""
     figure, (top, bottom) = canvas(2, 4.6, sharex=True, height_ratios=(3, 1))
     times = _times(result)
@@ -189,7 +189,7 @@ def throughput(result: Json) -> Picture:
     draw_marks([top, bottom], result)
     many = len(result["repeats"])
     text = f"Median and range of {many} repeats. " if many > 1 else ""
-    return Picture("throughput", f"{text}{sum(failed):,} operations failed in total.", figure)
+    return Plot("throughput", f"{text}{sum(failed):,} operations failed in total.", figure)
 
 
 def draw_failures(axis: Any, times: Sequence[float], failed: Sequence[int], width: float) -> None:
@@ -201,7 +201,7 @@ def draw_failures(axis: Any, times: Sequence[float], failed: Sequence[int], widt
     axis.set_ylabel("failed [ops]")
 
 
-def latency(result: Json) -> Picture:
+def latency(result: Json) -> Plot:
     """Percentiles of the response time over time, one panel per kind of operation."""
     kinds = _kinds(result)
     figure, grid = canvas(len(kinds), 1.0 + 2.5 * len(kinds), sharex=True)
@@ -222,10 +222,10 @@ def latency(result: Json) -> Picture:
         grid[0].legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
     grid[-1].set_xlabel("time since the end of warm-up [s]")
     draw_marks(grid, result)
-    return Picture("latency", f"Measured from when each operation was due. {FAILED}", figure)
+    return Plot("latency", f"Measured from when each operation was due. {FAILED}", figure)
 
 
-def nines(result: Json) -> Picture:
+def nines(result: Json) -> Plot:
     """The whole distribution, with one unit of the x axis per nine."""
     figure, (axis,) = canvas(1, 4.2)
     farthest = 10.0
@@ -252,10 +252,10 @@ def nines(result: Json) -> Picture:
     if axis.get_lines():
         axis.legend(loc="lower right")
     text = "The gap between response and service time is delay in the load generator."
-    return Picture("nines", f"{text} {FAILED}", figure)
+    return Plot("nines", f"{text} {FAILED}", figure)
 
 
-def availability(result: Json) -> Picture:
+def availability(result: Json) -> Plot:
     """The success rate and pending hints during faults."""
     figure, (top, bottom) = canvas(2, 4.4, sharex=True, height_ratios=(2, 1))
     times = _times(result)
@@ -287,10 +287,10 @@ def availability(result: Json) -> Picture:
     bottom.set_xlim(0, max([*times, *(mark["at_s"] for mark in marks)]) * 1.02)
     bottom.set_xlabel("time since the end of warm-up [s]")
     draw_marks([top, bottom], result)
-    return Picture("availability", "All repeats, with the fault times of the first.", figure)
+    return Plot("availability", "All repeats, with the fault times of the first.", figure)
 
 
-def staleness(results: Sequence[Json]) -> Picture:
+def staleness(results: Sequence[Json]) -> Plot:
     """The share of reads that returned the latest acknowledged write, by that write's age."""
     figure, (axis,) = canvas(1, 4.0)
     lowest = 100.0
@@ -322,7 +322,7 @@ def staleness(results: Sequence[Json]) -> Picture:
     if axis.get_lines():
         axis.legend(loc="lower right")
     text = f"Points have at least {SEEN_MIN} reads. A healthy ring with R + W > N shows 100%."
-    return Picture("staleness", text, figure)
+    return Plot("staleness", text, figure)
 
 
 def levels_of(result: Json) -> str:
@@ -333,7 +333,7 @@ def levels_of(result: Json) -> str:
     return f"R={config['r'] or quorum} W={config['w'] or quorum}"
 
 
-def balance(result: Json) -> Picture:
+def balance(result: Json) -> Plot:
     """The number of partition replicas on each node."""
     placement = result["repeats"][0]["balance"]
     counts = placement["copies_by_node"]
@@ -348,4 +348,4 @@ def balance(result: Json) -> Picture:
     axis.grid(axis="x", visible=False)
     join = placement["join"]
     text = "A join would move {copies_moved:,} of {of:,} replicas; an even share is {ideal:,}."
-    return Picture("balance", text.format(**join), figure)
+    return Plot("balance", text.format(**join), figure)

@@ -61,7 +61,7 @@ def share(part: float, whole: float) -> str:
     return f"{digits(100 * part / whole if whole else 0.0)}%"
 
 
-def figures(row: Json) -> dict[str, float]:
+def rate_and_latencies(row: Json) -> dict[str, float]:
     """Return the rate and latencies of combined repeats. Format 1 has only medians."""
     return dict(row.get("figures") or row["median"])
 
@@ -86,7 +86,12 @@ def run_table(result: Json) -> Table:
     """Return a row for each operation type."""
     spreads = {"±ops/s": "ops_s", "±p99": "response.p99_ms"} if len(result["repeats"]) > 1 else {}
     rows = [
-        [kind, f"{row['due']:,}", digits(figures(row)["ops_s"]), *_cells(row, figures(row))]
+        [
+            kind,
+            f"{row['due']:,}",
+            digits(rate_and_latencies(row)["ops_s"]),
+            *_cells(row, rate_and_latencies(row)),
+        ]
         + [f"{row['spread'][name]:.0%}" for name in spreads.values()]
         for kind, row in result["median"].items()
         if kind != "all" or len(result["median"]) != 2

@@ -21,9 +21,9 @@ from statistics import median
 from typing import Any
 
 from dynamo.bench.engine.history import History
-from dynamo.bench.engine.loops import OK, OUTCOMES, REFUSED, UNSENT, Ops
-from dynamo.bench.engine.pool import Pool
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.loops import OK, OUTCOMES, REFUSED, UNSENT, OpLog
+from dynamo.bench.engine.pool import WorkerPool
+from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results import oplog, validity
 from dynamo.bench.results.hdr import LEVELS, Latencies
 from dynamo.bench.workloads.definition import KINDS
@@ -35,7 +35,7 @@ AGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 60_0
 STALE_READS_MAX = 200_000
 
 
-class Tally:
+class IntervalStats:
     """The operations of one type in one time interval."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Tally:
     def failed(self) -> int:
         return len(self.response) - self.outcomes[OK]
 
-    def add(self, outcome: int, wait_s: float, service_s: float, settings: Settings) -> None:
+    def add(self, outcome: int, wait_s: float, service_s: float, settings: LoadSettings) -> None:
         failed = outcome != OK
         least, goal = settings.timeout_s if failed else 0.0, settings.p99_s or math.inf
         self.outcomes[outcome] += 1
@@ -77,10 +77,10 @@ class Tally:
 
 
 def tally(
-    logs: Iterable[Ops], start: float, settings: Settings, intervals: int = 1
-) -> dict[str, list[Tally]]:
+    logs: Iterable[OpLog], start: float, settings: LoadSettings, intervals: int = 1
+) -> dict[str, list[IntervalStats]]:
     """Divide `settings.seconds` into intervals, and tally them by operation type and as "all"."""
-    tallies = {kind: [Tally() for _ in range(intervals)] for kind in (*KINDS, "all")}
+    tallies = {kind: [IntervalStats() for _ in range(intervals)] for kind in (*KINDS, "all")}
     scale = intervals / settings.seconds
     for kind, outcome, due, sent, ended in chain(*logs):
         for row in (tallies[KINDS[kind]], tallies["all"]):
@@ -91,7 +91,7 @@ def tally(
     return {k: row for k, row in tallies.items() if k == "all" or any(t.response for t in row)}
 
 
-def series(logs: Iterable[Ops], start: float, settings: Settings) -> Json:
+def series(logs: Iterable[OpLog], start: float, settings: LoadSettings) -> Json:
     """Return rates and latencies over time, by operation type."""
     points = max(1, min(SERIES_POINTS, round(settings.seconds * 4)))
     every = settings.seconds / points
@@ -110,11 +110,11 @@ def series(logs: Iterable[Ops], start: float, settings: Settings) -> Json:
 
 
 def summarize(
-    pool: Pool, start: float, settings: Settings, detailed: bool, noop_ops_s: float = 0.0
+    pool: WorkerPool, start: float, settings: LoadSettings, detailed: bool, noop_ops_s: float = 0.0
 ) -> Json:
     """Collect and summarize a run. `detailed` adds the histograms and series that plots need."""
     replies, end = pool.finish(), start + settings.seconds
-    logs = [Ops.unpack(reply.ops) for reply in replies]
+    logs = [OpLog.unpack(reply.ops) for reply in replies]
     tallies = {kind: row[0] for kind, row in tally(logs, start, settings).items()}
     ops = {kind: each.to_json(settings.seconds, detailed) for kind, each in tallies.items()}
     total, busy = tallies["all"], [reply.busy for reply in replies]
@@ -133,7 +133,7 @@ def summarize(
         "errors": dict(sum((Counter(reply.errors) for reply in replies), Counter[str]())),
         "siblings": {"reads": len(reads), "several": several, "share": several / (len(reads) or 1)},
         "staleness": staleness(pool.history, reads if pool.workload.tagged else []),
-        "harness": validity.judge(total.wait, ops["all"], busy, noop_ops_s, settings),
+        "harness": validity.evaluate(total.wait, ops["all"], busy, noop_ops_s, settings),
     }
     if detailed:
         summary["series"] = series(logs, start, settings)

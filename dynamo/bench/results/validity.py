@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dynamo.bench.engine.worker import Settings
+from dynamo.bench.engine.worker import LoadSettings
 
 LATE_FRACTION = 0.1  # of the latency goal
 LATE_MIN_S = 0.001  # applies only without a goal
@@ -19,12 +19,12 @@ BUSY_MAX = 0.9  # of a core, per worker
 NOOP_SHARE_MAX = 0.5  # of a worker's rate against a store that does nothing
 
 
-def judge(
+def evaluate(
     waits: Sequence[float],
     total: Mapping[str, Any],
     busy: Sequence[float],
     noop_ops_s: float,
-    settings: Settings,
+    settings: LoadSettings,
 ) -> dict[str, Any]:
     """Judge one measurement. Without a latency goal, the measured p99 takes its place."""
     late_s = LATE_FRACTION * settings.p99_s

@@ -15,7 +15,7 @@ Tag = tuple[int, int]  # (writer, sequence number), or (UNTAGGED, checksum)
 ABSENT, UNTAGGED = -1, -2
 
 
-class Corrupt(Exception):
+class CorruptValue(Exception):
     """A read returned data that the benchmark did not write."""
 
 
@@ -45,4 +45,4 @@ def identify(workload: Workload, key: int, value: object) -> Tag:
                 return writer, seq
         except ValueError:
             pass
-    raise Corrupt(f"key {key} holds {value!r:.60}, which was never written to it")
+    raise CorruptValue(f"key {key} holds {value!r:.60}, which was never written to it")

@@ -10,19 +10,19 @@ from collections.abc import Callable
 from typing import Any, cast
 
 
-class Wire(asyncio.Protocol):
-    """Calls `arrived` with received data, and `broken` when the connection is lost."""
+class Connection(asyncio.Protocol):
+    """Calls `on_data` with received data, and `on_lost` when the connection is lost."""
 
     def __init__(
-        self, arrived: Callable[[bytes], None], broken: Callable[[Exception], None]
+        self, on_data: Callable[[bytes], None], on_lost: Callable[[Exception], None]
     ) -> None:
-        self._arrived = arrived
-        self._broken = broken
+        self._on_data = on_data
+        self._on_lost = on_lost
         self._out: list[bytes] = []
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
 
-    async def dial(self, host: str, port: int) -> None:
+    async def connect(self, host: str, port: int) -> None:
         await self._loop.create_connection(lambda: self, host, port)
 
     def send(self, data: bytes) -> None:
@@ -44,18 +44,18 @@ class Wire(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._arrived(data)
+        self._on_data(data)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._broken(error or ConnectionResetError("the server has closed the connection"))
+        self._on_lost(error or ConnectionResetError("the server has closed the connection"))
 
 
-def end(waiting: asyncio.Future[Any], answer: Any) -> None:
+def resolve(waiting: asyncio.Future[Any], reply: Any) -> None:
     """Resolve a future, unless it was cancelled."""
     if waiting.done():
         return
-    if isinstance(answer, Exception):
-        waiting.set_exception(answer)
+    if isinstance(reply, Exception):
+        waiting.set_exception(reply)
     else:
-        waiting.set_result(answer)
+        waiting.set_result(reply)
