@@ -310,7 +310,7 @@ class InProcessRing:
                 else:
                     self._inboxes[receiver].append((name, message, self._now_ms))
 
-    def _run(self, messages: list[m.Message], answer: type[m.Message]) -> list[m.Message]:
+    def _run(self, messages: list[m.Message], reply_type: type[m.Message]) -> list[m.Message]:
         """Send requests to the first replica, digest reads to the second, and run until idle."""
         table = self._nodes["n1"].table
         for message in messages:
@@ -322,7 +322,7 @@ class InProcessRing:
             if len(self._replies) == len(messages) and not any(self._inboxes.values()):
                 break
         replies, self._replies = self._replies, []
-        assert all(isinstance(reply, answer) for reply in replies), replies[:1]
+        assert all(isinstance(reply, reply_type) for reply in replies), replies[:1]
         return replies
 
     def put(self, batch: int, same: bool) -> None:

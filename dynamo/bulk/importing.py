@@ -112,7 +112,7 @@ class Importer:
         return min(self._pending, default=following)
 
     def run(self, lines: Iterator[tuple[int, bytes]]) -> None:
-        """Import numbered lines of an export. Raises Stuck."""
+        """Import numbered lines of an export. Raises ImportStalled."""
 
         def items() -> Iterator[ImportItem]:
             for number, line in lines:
@@ -127,7 +127,7 @@ class Importer:
         self.store(items(), may_block=True)
 
     def store(self, items: Iterator[ImportItem], may_block: bool = False) -> None:
-        """Store all items. Raises Stuck, or the error of `items` once earlier items are stored.
+        """Store all items. Raises ImportStalled, or an error of `items` after the earlier items.
 
         Items are parsed while requests are in flight, unless reading `may_block` and time them out.
         """

@@ -163,11 +163,11 @@ class RecordMapper:
         if options.key_prefix:
             fields = fields | {"key": _prefixed(options.key_prefix, fields["key"]), "context": None}
         if typed and "value" in fields:
-            full = records.full_of(fields, self._bucket)
+            full = records.parse_full_key(fields, self._bucket)
             record = Record(full, [records.encoded(fields["value"])], None, True, {})
             used = _REDIS if self.dialect == dialects.REDIS else _SHORT_FORM - {"expires_ms"}
         else:
-            record = records.record_from(fields, self._bucket, options.literal)
+            record = records.parse_record(fields, self._bucket, options.literal)
             used = _SHORT_FORM if record.plain else _EXPORTED
             if record.plain and not options.literal and records.is_wrapper(fields["value"]):
                 advice = "to store the object as it is written, use --literal"
@@ -191,7 +191,7 @@ class RecordMapper:
         else:
             group = prefix + _key_bytes(_required(fields, options.group, "group"))
             sort = parts[0] if len(parts) == 1 else b":".join(map(_key_bytes, parts))
-            full = records.grouped(self._bucket, group, sort)
+            full = records.grouped_key(self._bucket, group, sort)
         value: object = fields
         if options.value is not None:
             value = _required(fields, options.value, "value")
@@ -261,7 +261,7 @@ def _prefixed(prefix: str, key: Any) -> object:
     """Put a prefix before a "key" field, or before the name of its group."""
     if type(key) is dict and "group" in key:
         return key | {"group": _prefixed(prefix, key["group"])}
-    return key_json(prefix.encode() + records.bytes_of(key))
+    return key_json(prefix.encode() + records.parse_name(key))
 
 
 def _required(fields: dict[str, Any], wanted: str, role: str) -> Any:

@@ -76,7 +76,7 @@ class Record(NamedTuple):
         return isinstance(self.payloads, Identical)
 
 
-# --- out --------------------------------------------------------------------------------------
+# --- writing ----------------------------------------------------------------------------------
 
 
 def line_of(
@@ -134,7 +134,7 @@ def _sibling(payload: bytes) -> bytes:
     return _wrapped("raw", payload)
 
 
-# --- in ---------------------------------------------------------------------------------------
+# --- parsing ----------------------------------------------------------------------------------
 
 
 def record_of(line: bytes, bucket: bytes) -> Record:
@@ -143,12 +143,12 @@ def record_of(line: bytes, bucket: bytes) -> Record:
         fields = _of_json(line)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise BadLine("not JSON") from None
-    return record_from(fields, bucket)
+    return parse_record(fields, bucket)
 
 
-def record_from(fields: Any, bucket: bytes, literal: bool = False) -> Record:
+def parse_record(fields: Any, bucket: bytes, literal: bool = False) -> Record:
     """Interpret a decoded line. With `literal`, wrappers are ordinary values. Raises BadLine."""
-    full, values = full_of(fields, bucket), values_of(fields, literal)
+    full, values = parse_full_key(fields, bucket), parse_values(fields, literal)
     payloads = [value.payload for value in values]
     # Equal siblings get the latest of their expiry times.
     ends = {x: end for x, end in sorted(values) if end and (x, 0) not in values}
@@ -159,7 +159,7 @@ def record_from(fields: Any, bucket: bytes, literal: bool = False) -> Record:
     return Record(full, payloads, _context(fields.get("context")), False, ends)
 
 
-def values_of(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
+def parse_values(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
     """Return the payloads of a decoded line with their expiry times. Raises BadLine."""
     values = fields.get("siblings")
     exported = values is not None and "context" in fields
@@ -183,39 +183,39 @@ def values_of(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
     return list(map(Stored, payloads, ends))
 
 
-def full_of(fields: Any, bucket: bytes) -> bytes:
+def parse_full_key(fields: Any, bucket: bytes) -> bytes:
     """Return the full key of a decoded line. Raises BadLine."""
     if type(fields) is not dict:
         raise BadLine("not a record")
     if "key" not in fields:
         raise BadLine("no key")
     if (named := fields.get("bucket")) is not None:
-        bucket = bytes_of(named)
+        bucket = parse_name(named)
     if not 1 <= len(bucket) <= BUCKET_BYTES_MAX:
         raise BadLine(f"a bucket name that has not 1 to {BUCKET_BYTES_MAX} bytes")
     key = fields["key"]
     if type(key) is dict and key.keys() == {"group", "sort"}:
-        return grouped(bucket, bytes_of(key["group"]), key["sort"])
-    if not (raw := bytes_of(key)):
+        return grouped_key(bucket, parse_name(key["group"]), key["sort"])
+    if not (raw := parse_name(key)):
         raise BadLine("an empty key")
     return full_key(bucket, raw)
 
 
-def grouped(bucket: bytes, group: bytes, sort: Any) -> bytes:
+def grouped_key(bucket: bytes, group: bytes, sort: Any) -> bytes:
     """Return the full key for a sort key in a group. Raises BadLine."""
     try:
         if not 1 <= len(group) <= groups.GROUP_BYTES_MAX:
             raise ValueError(f"a group name must have 1 to {groups.GROUP_BYTES_MAX} bytes")
         if type(sort) is dict:
             sort = (
-                datetime.fromisoformat(sort["datetime"]) if "datetime" in sort else bytes_of(sort)
+                datetime.fromisoformat(sort["datetime"]) if "datetime" in sort else parse_name(sort)
             )
         return groups.prefix(bucket, group) + sort_keys.encode(sort)
     except (TypeError, ValueError) as error:
         raise BadLine("an invalid group or sort key", str(error)) from None
 
 
-def bytes_of(name: Any) -> bytes:
+def parse_name(name: Any) -> bytes:
     """Return a key or bucket name given as text, bytes or {"b64": ...}. Raises BadLine."""
     if isinstance(name, bytes):
         return name

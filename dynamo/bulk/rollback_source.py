@@ -71,11 +71,11 @@ class RollbackSource:
                 try:
                     if row.problem:
                         raise records.BadLine(row.problem)
-                    full = records.full_of(row.value, self.selection.bucket)
+                    full = records.parse_full_key(row.value, self.selection.bucket)
                     if "siblings" not in row.value:
                         raise records.BadLine('no "siblings" field')
                     if self._selects(full):
-                        values = records.values_of(row.value)
+                        values = records.parse_values(row.value)
                         for value in values:
                             content(value.payload)  # validates a CRDT state
                         yield full, SavedKey(values, row.value.get("identical") is True)

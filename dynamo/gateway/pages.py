@@ -28,7 +28,7 @@ CURSOR_VERSION = 64  # distinct from the tokens of contexts and sessions
 RECHECK_S = 0.5
 
 
-class PageBuilder:
+class EntryPage:
     """Entries up to the request's `limit` or the size limit."""
 
     exists = True
@@ -61,7 +61,7 @@ class PageBuilder:
 
 async def scan(call: Call) -> Response:
     """List a bucket. A slow scan returns a short page, because the caller can resume it."""
-    page, after = PageBuilder(call), call.query.get("after", b"").decode("latin-1")
+    page, after = EntryPage(call), call.query.get("after", b"").decode("latin-1")
     entries = call.view.scan(call.text("prefix"), after=after)
     began = entries.cursor
     try:
@@ -81,7 +81,7 @@ async def range_(call: Call) -> Response:
     return await conditional_get(call, selection.read, selection.watch, _range_response)
 
 
-def _range_response(page: PageBuilder) -> Response:
+def _range_response(page: EntryPage) -> Response:
     return page.response(None if page.last is None else to_text(CURSOR_VERSION, encoded(page.last)))
 
 
@@ -98,8 +98,8 @@ class _Range:
         }
         self._span = span_of(**self._bounds)
 
-    async def read(self) -> PageBuilder:
-        page = PageBuilder(self._call)
+    async def read(self) -> EntryPage:
+        page = EntryPage(self._call)
         await page.fill(self._call.view.range(**self._bounds, limit=page.limit))
         page.warning = await self._type_warning()
         return page
@@ -118,12 +118,12 @@ class _Range:
                 )
         return UNSET
 
-    async def watch(self, page: PageBuilder, changed: Changed) -> PageBuilder:
+    async def watch(self, page: EntryPage, changed: Changed) -> EntryPage:
         while not changed(page):
             page = await self._next(page)
         return page
 
-    async def _next(self, known: PageBuilder) -> PageBuilder:
+    async def _next(self, known: EntryPage) -> EntryPage:
         """Watch the keys that a page spans, and reread it when they differ from it.
 
         The watch starts after the page was read, so it never reports a key that was deleted in
@@ -146,7 +146,7 @@ class _Range:
                     return page
                 agreed, due = False, now() + RECHECK_S
 
-    def _span_of(self, page: PageBuilder) -> Span:
+    def _span_of(self, page: EntryPage) -> Span:
         """Return the selected keys, without those beyond a full page."""
         if page.last is None:
             return self._span

@@ -48,20 +48,20 @@ _PAGE = ("prefix", "after", "limit", "values", "r", "timeout")
 # Available in buckets and in groups.
 _COMMON = (
     ApiOperation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,
-              (*_WATCH, "format"), None, VALUE),
+                 (*_WATCH, "format"), None, VALUE),
     ApiOperation("PUT", "/keys/{key}", "put", "Store a value", keys.put,
-              (*_WRITE, "keep_ttl"), VALUE),
+                 (*_WRITE, "keep_ttl"), VALUE),
     ApiOperation("DELETE", "/keys/{key}", "delete", "Delete a key", keys.delete, OPTIONS),
     ApiOperation("POST", "/batch", "batch", "Read, write and delete many keys", batch.post,
-              OPTIONS, schemas.Batch, schemas.Outcomes),
-    ApiOperation("GET", "/counters/{key}", "getCounter", "Read or watch a counter", crdts.get_counter,
-              _WATCH, None, schemas.CounterValue),
+                 OPTIONS, schemas.Batch, schemas.Outcomes),
+    ApiOperation("GET", "/counters/{key}", "getCounter", "Read or watch a counter",
+                 crdts.get_counter, _WATCH, None, schemas.CounterValue),
     ApiOperation("POST", "/counters/{key}", "increment", "Add to a counter", crdts.increment,
-              _WRITE, schemas.Increment),
+                 _WRITE, schemas.Increment),
     ApiOperation("GET", "/sets/{key}", "getSet", "Read or watch a set", crdts.get_set,
-              _WATCH, None, schemas.SetValue),
-    ApiOperation("POST", "/sets/{key}", "updateSet", "Add and remove set elements", crdts.update_set,
-              _WRITE, schemas.SetUpdate),
+                 _WATCH, None, schemas.SetValue),
+    ApiOperation("POST", "/sets/{key}", "updateSet", "Add and remove set elements",
+                 crdts.update_set, _WRITE, schemas.SetUpdate),
 )  # fmt: skip
 _SCAN = ApiOperation("GET", "/keys", "list", "List a bucket", pages.scan, _PAGE, None, schemas.Page)
 _RANGE = ApiOperation(

@@ -95,7 +95,7 @@ def test_the_alarm_avoids_asyncio_timers_and_is_never_early(
 def test_histories_survive_the_transfer_from_a_worker() -> None:
     writes, reads = WriteLog(), ReadLog()
     writes.end(writes.begin(1 << 40, 1.5, content=(1 << 32) - 1), 2.5, ACKED)
-    reads.note(1 << 40, 1.0, 2.0, [(2, 7)])
+    reads.record(1 << 40, 1.0, 2.0, [(2, 7)])
     for log in (writes, reads):
         assert vars(type(log).unpack(log.pack())) == vars(log)
 

@@ -51,15 +51,15 @@ def test_cpu_time_and_child_processes_are_found() -> None:
 
 
 class DictClient:
-    """An asyncio client backed by a dict, which corrupts the key `rot`."""
+    """An asyncio client backed by a dict, which corrupts the key `corrupt_key`."""
 
-    def __init__(self, rot: str = "") -> None:
+    def __init__(self, corrupt_key: str = "") -> None:
         self.data: dict[str, bytes] = {}
-        self.rot = rot
+        self.corrupt_key = corrupt_key
 
     async def put(self, key: str, value: bytes) -> None:
         await asyncio.sleep(0)
-        self.data[key] = b"rotten" if key == self.rot else value
+        self.data[key] = b"rotten" if key == self.corrupt_key else value
 
     async def get(self, key: str) -> bytes | None:
         await asyncio.sleep(0)
@@ -67,11 +67,11 @@ class DictClient:
 
 
 def test_a_run_by_count_puts_and_gets_that_many_after_the_warm_up() -> None:
-    shelf = DictClient()
-    result = asyncio.run(quick.puts_and_gets(shelf, SHORT))
+    client = DictClient()
+    result = asyncio.run(quick.puts_and_gets(client, SHORT))
     assert [result[op]["ops"] for op in ("put", "get")] == [50, 50]
-    assert len(shelf.data) == quick.WARM_UP_OPS_MIN + 50
-    assert {len(value) for value in shelf.data.values()} == {100}
+    assert len(client.data) == quick.WARM_UP_OPS_MIN + 50
+    assert {len(value) for value in client.data.values()} == {100}
 
 
 def test_a_run_by_time_ends_by_time() -> None:
@@ -83,14 +83,14 @@ def test_a_run_by_time_ends_by_time() -> None:
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_wrong_or_missing_value_ends_the_run(lost: bool) -> None:
-    shelf = DictClient(rot="bench-210")
+    client = DictClient(corrupt_key="bench-210")
 
     async def get(key: str) -> bytes | None:
-        return None if lost and key == shelf.rot else shelf.data[key]
+        return None if lost and key == client.corrupt_key else client.data[key]
 
-    shelf.get = get  # type: ignore[method-assign]
+    client.get = get  # type: ignore[method-assign]
     with pytest.raises(CorruptValue, match="bench-210"):
-        asyncio.run(quick.puts_and_gets(shelf, SHORT))
+        asyncio.run(quick.puts_and_gets(client, SHORT))
 
 
 # --- The command ------------------------------------------------------------------------------

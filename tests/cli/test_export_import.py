@@ -815,13 +815,13 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
             report = run_json(capsys, "export", str(out))
         lines = out.read_bytes().splitlines(keepends=True)
         assert report["keys"] == len(lines) == len(siblings_of(lines)) == 2_000 + 1 + len(ODD) + 1
-        found = {key: json.loads(line)["siblings"] for key, line in zip(
+        by_key = {key: json.loads(line)["siblings"] for key, line in zip(
             siblings_of(lines), lines, strict=True)}  # fmt: skip
         for i in range(2_000):
-            siblings = found[full_key(b"default", b"k%d" % i)]
+            siblings = by_key[full_key(b"default", b"k%d" % i)]
             # `fill` added a sibling to each of the first fifty keys.
             assert sorted(siblings, key=str) == ([i, {"i": i}] if i < 50 else [{"i": i}])
-        assert sorted(found[full_key(b"default", b"cart")]) == ["jam", "tea", "tea"]
+        assert sorted(by_key[full_key(b"default", b"cart")]) == ["jam", "tea", "tea"]
         assert run_json(capsys, "import", str(out))["already_there"] == len(lines)
     with dynamo.local(nodes=3, durability="memory") as ring:
         monkeypatch.setenv("DYNAMO_URL", ring.url)

@@ -58,9 +58,9 @@ def test_invalid_settings_are_usage_errors(
     Path("file").chmod(0o644)
     more = [] if tokens is None else ["--tokens", secret(tmp_path / "tokens", tokens)]
     assert main(["gateway", "--json", "--port", "0", *arguments.split(), *more]) == 2
-    said = json.loads(capsys.readouterr().err)["message"]
-    assert message in said
-    assert TOKENS[0][1:] not in said
+    printed = json.loads(capsys.readouterr().err)["message"]
+    assert message in printed
+    assert TOKENS[0][1:] not in printed
 
 
 def test_the_allowed_host_names_follow_the_address():

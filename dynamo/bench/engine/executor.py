@@ -46,7 +46,7 @@ class Executor:
         return self._kinds[bisect(self._bounds, self._rng.random())]
 
     async def execute(self, kind: int) -> int:
-        """Run one operation and return its outcome. Raises Corrupt."""
+        """Run one operation and return its outcome. Raises CorruptValue."""
         key, loaded = self._keys.next(), self._workload.count
         key = (key + self.key_shift) % loaded if key < loaded else self._inserted[key - loaded]
         try:

@@ -35,7 +35,7 @@ def generate(workload: Workload, rng: random.Random, key: int, tag: Tag) -> byte
 
 
 def identify(workload: Workload, key: int, value: object) -> Tag:
-    """Return the tag of a value. Raises Corrupt if it is damaged or belongs to another key."""
+    """Return the tag of a value. Raises CorruptValue if it is corrupt or belongs to another key."""
     if isinstance(value, bytes) and workload.value_bytes <= len(value) <= workload.largest:
         if not workload.tagged:
             return UNTAGGED, crc32(value)
