@@ -24,17 +24,21 @@ if TYPE_CHECKING:
     from dynamo.admin.client import AdminClient, connect
     from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
     from dynamo.admin.health.report import HealthFinding, HealthReport
+    from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
     from dynamo.admin.progress import ProgressReport
     from dynamo.admin.status import NodeStatus, RingStatus
 
 __all__ = [
     "AdminClient",
     "BucketInfo",
+    "ChangePlan",
+    "ChangeTask",
     "HealthFinding",
     "HealthReport",
     "NodeStatus",
     "ProgressReport",
     "Refused",
+    "RepairResult",
     "RingStatus",
     "TaskEnded",
     "Unfinished",
@@ -48,6 +52,7 @@ _MODULES = {
     "client": ("AdminClient", "connect"),
     "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
     "health.report": ("HealthFinding", "HealthReport"),
+    "operations": ("ChangePlan", "ChangeTask", "RepairResult"),
     "progress": ("ProgressReport",),
     "status": ("NodeStatus", "RingStatus"),
 }

@@ -23,9 +23,9 @@ SILENCE_S = 30.0
 # How long a ring can be unresponsive after a commit.
 BUSY_S = 10.0
 
-_VERBS = {"joins": "join", "leaves": "leave", "is": "remove", "gets": "reweight"}
+_VERBS = {"joins": "join", "leaves": "leave", "is removed": "remove", "gets": "reweight"}
 # "n6 takes over from n2, which leaves". Earlier releases have other words after "takes".
-_REPLACEMENT = re.compile(r"(?P<new>\S+) takes .*?(?P<old>\S+), which (?P<word>\w+)")
+_REPLACEMENT = re.compile(r"(?P<new>\S+) takes .*?(?P<old>\S+), which (?P<word>is \w+|\w+)")
 
 
 def task_nodes(report: reports.Task) -> dict[str, str]:
@@ -39,7 +39,7 @@ def task_nodes(report: reports.Task) -> dict[str, str]:
     for sentence in report["changes"]:
         if match := _REPLACEMENT.match(sentence):
             words |= {match["new"]: "joins", match["old"]: match["word"]}
-        elif match := re.match(r"(\S+) (\w+)", sentence):
+        elif match := re.match(r"(\S+) (is \w+|\w+)", sentence):
             words[match[1]] = match[2]
     return {node: _VERBS[word] for node, word in words.items() if word in _VERBS}
 

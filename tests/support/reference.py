@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import dynamo
+import dynamo.admin
 import dynamo.testing
 from dynamo.client import merge
 from dynamo.client.api import crdts
@@ -21,7 +22,7 @@ HEAD = """# API reference
 
 This page describes the [public API](upgrade.md#public-api). It is generated from the code by
 `python -m tests.support.reference`. For an introduction, see the guides:
-[client](client.md), [conflicts](conflicts.md), [data types](data-types.md).
+[client](client.md), [conflicts](conflicts.md), [data types](data-types.md), [admin API](admin.md).
 
 Durations are in seconds, sizes are in bytes, and `stamps` are Unix timestamps. A consistency level
 (`r`, `w`, `pr`, `pw`) is a count, "one", "quorum" or "all". `None` selects the bucket's default,
@@ -79,10 +80,10 @@ def page() -> str:
         parts += [section(name, each) for name, each in found]
     parts.append("## Merge functions, in `dynamo.merge`\n")
     parts += [entry(name, getattr(merge, name)) for name in merge.__all__]
-    parts.append("## Test utilities, in `dynamo.testing`\n")
-    for name in dynamo.testing.__all__:
-        found = getattr(dynamo.testing, name)
-        parts.append(section(name, found) if inspect.isclass(found) else entry(name, found))
+    for title, module in (("Administration", dynamo.admin), ("Test utilities", dynamo.testing)):
+        parts.append(f"## {title}, in `{module.__name__}`\n")
+        members = [(name, getattr(module, name)) for name in module.__all__]
+        parts += [(section if inspect.isclass(x) else entry)(name, x) for name, x in members]
     return ENDS.sub("\n\n", "\n".join(parts))
 
 
