@@ -25,6 +25,7 @@ from dynamo.client.deadlines import now_ms
 from dynamo.client.drivers.sockets import Sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import full_key
@@ -117,10 +118,11 @@ class Flood:
         key = full_key(b"default", b"%d:%d" % (plan.seed, rng.randrange(plan.keys)))
         until_ms = now_ms() + plan.timeout_ms
         if rng.random() < plan.reads:
-            op = Op(m.Get, key, until_ms, (0, 0, m.SLOPPY))
+            op = Op(m.Get, key, until_ms, GetParams(flags=m.SLOPPY))
         else:
             context = self._contexts.get(key, b"")
-            op = Op(m.Put, key, until_ms, (0, 0, m.SLOPPY, 0, self._value), context=context)
+            params = PutParams(flags=m.SLOPPY, payload=self._value)
+            op = Op(m.Put, key, until_ms, params, context=context)
         op.waiter = int(late_s * 1_000)
         self._row().due += 1
         self.session.submit(now_ms(), op)

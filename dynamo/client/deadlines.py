@@ -77,6 +77,18 @@ def until_ms(timeout_ms: int) -> int:
     return end_ms if block_ms is None or end_ms < block_ms else block_ms
 
 
+class SystemClock:
+    """The `CallClock` of real clients."""
+
+    now_ms = staticmethod(now_ms)
+    until_ms = staticmethod(until_ms)
+
+    @staticmethod
+    def wall_ms() -> int:
+        """The Unix time."""
+        return time.time_ns() // 1_000_000
+
+
 class deadline:  # noqa: N801 - used as a statement
     """Make every call in the block finish within `seconds` of entering it."""
 

@@ -153,6 +153,12 @@ def bucket_name(name: str, value: Any) -> str:
     return value
 
 
+def bucket_prefix(name: Any) -> bytes:
+    """Validate a bucket's name, and return the prefix of its full keys."""
+    raw = bucket_name("bucket", name).encode()
+    return bytes([len(raw)]) + raw
+
+
 # --- values from text -------------------------------------------------------------------------
 
 

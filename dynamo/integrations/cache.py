@@ -9,11 +9,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
+from typing import cast
 
 from dynamo.client import merge
 from dynamo.client.api.blocking import Bucket
 from dynamo.client.calls.results import Results
 from dynamo.client.causality.callers import request
+from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken
 from dynamo.integrations.connections import Location, Store
 
@@ -28,7 +30,7 @@ class Cache:
     """The keys of one bucket that start with `prefix`."""
 
     def __init__(self, store: Store, prefix: str) -> None:
-        if isinstance(store, Bucket) and store._coder.is_custom:
+        if isinstance(store, Bucket) and cast(Coder, store._calls.coder).is_custom:
             raise ConfigurationError("a cache serializes its own values: remove the bucket's codec")
         self._location = Location(store, BUCKET)
         self._prefix = prefix.encode()

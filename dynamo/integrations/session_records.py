@@ -19,12 +19,11 @@ import msgspec
 
 from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.conditional import Target, overtaken, put_if_same
-from dynamo.client.calls.operations import Operations
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
-from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import convergent
 from dynamo.core.values.dvv import ACTOR_BYTES
@@ -86,36 +85,39 @@ def merge(records: Iterable[Record]) -> Record:
     return merged
 
 
-def read(bucket: Operations[Any], key: str, pr: Level | None = None) -> Flow[Stored]:
+def read(calls: CallContext, key: str, pr: Level | None = None) -> Flow[Stored]:
     """Read a session id and merge its siblings."""
-    op = bucket._get_op(bucket._full(key), bucket._until(None), pr, pr, None)
+    op = calls.get_op(calls.full_key(key), calls.deadline_ms(), ReadOptions(r=pr, pr=pr))
     yield op
     answer: m.GetOk = answered(op)
     siblings = list(_decode(answer.values))
     record = merge(siblings)
-    expired = 0 < record.expires_ms <= bucket._wall_ms()
+    expired = 0 < record.expires_ms <= calls.clock.wall_ms()
     return Stored(record, answer.context, bool(siblings) and not record.ended and not expired)
 
 
 def write(
-    bucket: Operations[Any], key: str, record: Record, context: bytes, can_retry: bool = False
+    calls: CallContext, key: str, record: Record, context: bytes, can_retry: bool = False
 ) -> Flow[Record]:
     """Replace what `context` covers. Returns the record merged with any concurrent ones.
 
     With `can_retry`, a large record raises Overtaken instead of becoming a sibling, because every
     later write would have to copy all the siblings.
     """
-    ttl_ms = record.lifetime_ms if record.ended else max(1, record.expires_ms - bucket._wall_ms())
+    ttl_ms = (
+        record.lifetime_ms if record.ended else max(1, record.expires_ms - calls.clock.wall_ms())
+    )
     if record.ended or not all(field.data for field in record.fields.values()):
         ttl_ms += GRACE_MS  # outlive siblings that still hold what this record removes
-    tail, payload = bucket._put_tail(None, None, None, None, ttl_ms / 1000), _encode(record)
-    full, until = bucket._full(key), bucket._until(None)
+    payload = _encode(record)
+    params = calls.put_params(WriteOptions(ttl=ttl_ms / 1000), payload)
+    full, until = calls.full_key(key), calls.deadline_ms()
     if can_retry and len(payload) >= LARGE_BYTES:
-        op = yield from put_if_same(bucket, Target(full, tail, until), payload, context, None)
+        op = yield from put_if_same(calls, Target(full, params, until), payload, context, None)
         if isinstance(op.answer, m.Conflict):
             raise overtaken(full, op.maybe_applied)
     else:
-        op = Op(m.Put, full, until, (*tail, payload), context=context, tries=bucket._options.tries)
+        op = calls.put_op(full, until, params, context)
         yield op
     return merge([record, *_decode(answered(op).values)])
 

@@ -25,8 +25,9 @@ from typing import Any, Protocol, TypeGuard, TypeVar
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.changes import PLAIN, check_codec
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.view import View
 from dynamo.client.errors import (
     CodecError,
     OperationError,
@@ -98,12 +99,12 @@ class WebSession:
 
     def __init__(
         self,
-        bucket: Operations[Any],
+        bucket: View[Any],
         key: str | None,
         serializer: Serializer,
         lifetime: Callable[[Data], float],
     ) -> None:
-        check_codec(bucket)
+        check_codec(bucket._calls)
         self.key = key if is_id(key) else ""
         self.live = False  # whether this request has loaded or created the session
         self._bucket = bucket
@@ -113,9 +114,13 @@ class WebSession:
         self._stored = Record()
         self._rotated_from: list[str] = []  # by this request
 
+    @property
+    def _calls(self) -> CallContext:
+        return self._bucket._calls  # the bucket is stored instead, because it can be pickled
+
     def run(self, flow: Flow[R]) -> R:
         """Run a flow with a blocking client."""
-        result: R = self._bucket._carry_out(flow)
+        result: R = self._calls.driver.run(flow)
         return result
 
     def load(self) -> Flow[Data]:
@@ -123,12 +128,12 @@ class WebSession:
         self.live, self._base = False, {}
         if not self.key:
             return {}
-        record, context, live = yield from read(self._bucket, self.key)
+        record, context, live = yield from read(self._calls, self.key)
         if live and record.unverified:
             checked = yield from self._verify(record)
             if checked != record and not checked.revoked:
                 with suppress(OperationError):
-                    yield from write(self._bucket, self.key, checked, context)
+                    yield from write(self._calls, self.key, checked, context)
             record = checked
         if record.ended and record.fields:  # erase what was written concurrently with the logout
             with suppress(OperationError):
@@ -147,18 +152,18 @@ class WebSession:
         """Store `data` under a new id. `key` must never come from a client."""
         self.live, self._base, self._rotated_from = False, {}, []
         key, changes = key or new_id(), self._changes(data)
-        self._stored = yield from write(self._bucket, key, self._updated(Record(), changes), b"")
+        self._stored = yield from write(self._calls, key, self._updated(Record(), changes), b"")
         self.key, self.live, self._base = key, True, changes
 
     def save(self, data: Data) -> Flow[None]:
         """Store the fields that this request changed, and renew the expiry. Raises SessionEnded."""
         changes = self._changes(data)
         for key in self._rotated_from:
-            if (yield from read(self._bucket, key)).record.late_logout:
+            if (yield from read(self._calls, key)).record.late_logout:
                 yield from self.revoke()
                 raise SessionEnded
         for left in reversed(range(SAVE_ATTEMPTS)):
-            record, context, live = yield from read(self._bucket, self.key)
+            record, context, live = yield from read(self._calls, self.key)
             if not live:
                 raise SessionEnded
             record = self._updated(record, changes)
@@ -166,7 +171,7 @@ class WebSession:
                 yield from self._end(self.key, record, context)
                 return
             with suppress(Overtaken):
-                self._stored = yield from write(self._bucket, self.key, record, context, left > 0)
+                self._stored = yield from write(self._calls, self.key, record, context, left > 0)
                 break
         if self._stored.ended:
             yield from self.load()
@@ -176,10 +181,10 @@ class WebSession:
     def rotate(self, data: Data) -> Flow[None]:
         """Like `save`, but move the session to a new id and invalidate the old one."""
         changes, key = self._changes(data), new_id()
-        old, context, live = yield from read(self._bucket, self.key)
+        old, context, live = yield from read(self._calls, self.key)
         if not old.revoked and not old.late_logout:
             for successor in old.successors:  # a login form submitted twice
-                live = live or (yield from read(self._bucket, successor)).live
+                live = live or (yield from read(self._calls, successor)).live
         if not live:
             raise SessionEnded
         source = self._stored if old.ended else old
@@ -187,7 +192,7 @@ class WebSession:
         if len(record.unverified) < UNVERIFIED_MAX:
             record.unverified |= {self.key}
         # The new id is written first, so that a failure leaves the user logged in.
-        yield from write(self._bucket, key, record, b"")
+        yield from write(self._calls, key, record, b"")
         yield from self._end(self.key, replace(old, successors=old.successors | {key}), context)
         self._rotated_from.append(self.key)
         base, self.key = self._base | changes, key
@@ -201,7 +206,7 @@ class WebSession:
         pending = [self.key] if self.key else []
         while pending:
             key = pending.pop()
-            record, context, _ = yield from read(self._bucket, key)
+            record, context, _ = yield from read(self._calls, key)
             if record.ended and not self.live:
                 # An id that was already invalid has no authority over its successors.
                 if record.successors and not record.late_logout:
@@ -218,7 +223,7 @@ class WebSession:
     def is_refresh_due(self, data: Data) -> bool:
         """Whether a sliding expiry lags far enough behind to be worth a write."""
         lifetime_ms = self._lifetime(data) * 1000
-        lag_ms = self._bucket._wall_ms() + lifetime_ms - self._stored.expires_ms
+        lag_ms = self._calls.clock.wall_ms() + lifetime_ms - self._stored.expires_ms
         return abs(lag_ms) > min(lifetime_ms / 10, REFRESH_MS_MAX)
 
     def commit(self, session: SessionDict) -> Flow[Cookie]:
@@ -243,25 +248,25 @@ class WebSession:
         marker = replace(
             record, fields={}, lifetime_ms=lifetime_ms, expires_ms=0, unverified=frozenset()
         )
-        return (yield from write(self._bucket, key, marker, context))
+        return (yield from write(self._calls, key, marker, context))
 
     def _verify(self, record: Record) -> Flow[Record]:
         """Check a session's earlier ids for a logout, and drop those that every replica clears."""
         for key in record.unverified:
             earlier = Record()
             try:
-                earlier = (yield from read(self._bucket, key, "all")).record
+                earlier = (yield from read(self._calls, key, "all")).record
                 record = replace(record, unverified=record.unverified - {key})
             except (QuorumUnavailable, QuorumTimeout):
                 with suppress(QuorumUnavailable, QuorumTimeout):
-                    earlier = (yield from read(self._bucket, key)).record
+                    earlier = (yield from read(self._calls, key)).record
             if earlier.revoked:
                 return replace(record, revoked=True)
         return record
 
     def _updated(self, record: Record, changes: Mapping[str, Field]) -> Record:
         """Apply changes to a record, drop its old removals, and renew its expiry."""
-        now_ms = self._bucket._wall_ms()
+        now_ms = self._calls.clock.wall_ms()
         fields = {
             name: field
             for name, field in record.fields.items()

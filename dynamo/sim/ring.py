@@ -213,7 +213,7 @@ class Line(Caller):
             uid = f"{self.name}.{self._written}"
             delete = bool(op.flags & m.DELETE)
             self.world.oracle.begin_write(op.key, uid, None, self.world.now_ms, delete)
-            _w, _pw, _flags, _ttl_ms, payload, *_ = op.tail
+            payload = op.params.payload
             self.world.payloads[payload] = uid
             self.world.uids[op.put_id] = uid
         self.world.attend(self)

@@ -24,9 +24,9 @@ from dynamo.client.api.virtual import (
     VirtualBucket,
     VirtualClient,
 )
-from dynamo.client.calls.operations import Operations
-from dynamo.client.calls.view import Key
-from dynamo.client.encoding.codec import Codec, Coder
+from dynamo.client.calls.call_context import ValueCoder
+from dynamo.client.calls.view import Key, View
+from dynamo.client.encoding.codec import Codec
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
@@ -43,19 +43,19 @@ TURNS_MAX = 6
 _OPS = ("", "get", "put", "delete", "range")
 
 
-class FaultInjection(Operations[T]):
+class FaultInjection(View[T]):
     """The fault injection methods of a fake. `key=None` matches any key in any bucket."""
 
     __slots__ = ()
 
     def __init__(
-        self, core: Any, options: Options, coder: Coder, merge: Merge | None, name: str
+        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
         super().__init__(core, options, coder, merge, name)
-        self._driver.decoders.setdefault(name, coder.decode)
+        self._fake.decoders.setdefault(name, coder.decode)
 
     @property
-    def _driver(self) -> FakeDriver:
+    def _fake(self) -> FakeDriver:
         return cast(FakeDriver, self._core.driver)
 
     def _tell(
@@ -72,27 +72,27 @@ class FaultInjection(Operations[T]):
             raise ConfigurationError(
                 f"times must be a whole number of at least 1, or None for always, not {times!r}"
             )
-        full = None if key is None else self._full(key)
+        full = None if key is None else self._calls.full_key(key)
         about = "any key" if key is None else repr(key)
-        self._driver.rules.append(Rule(f"{text} {about}", full, op or "", times, act))
+        self._fake.rules.append(Rule(f"{text} {about}", full, op or "", times, act))
 
     def conflict(self, key: Key, *values: T) -> None:
         """Replace a key's value with siblings, given newest first, as after concurrent writes."""
         if len(values) < 2:
             raise ConfigurationError(f"a conflict has at least two values, not {len(values)}")
-        payloads = [self._coder.encode(key, value) for value in values]
-        self._driver.store.replace(self._full(key), payloads, self._wall_ms())
-        self._driver.notify()
+        payloads = [self._calls.coder.encode(key, value) for value in values]
+        self._fake.store.replace(self._calls.full_key(key), payloads, self._calls.clock.wall_ms())
+        self._fake.notify()
 
     def overtake(self, key: Key, value: T, *, times: int | None = 1) -> None:
         """Simulate another client overwriting the key just before this client's next put.
 
         That put then finds a version it has not read, as if it had lost a race.
         """
-        payload = self._coder.encode(key, value)
+        payload = self._calls.coder.encode(key, value)
 
         def act(op: Op) -> None:
-            self._driver.store.replace(op.key, [payload], self._wall_ms())
+            self._fake.store.replace(op.key, [payload], self._calls.clock.wall_ms())
 
         self._tell("overtake", key, "put", times, act)
 
@@ -111,7 +111,7 @@ class FaultInjection(Operations[T]):
         """
         if applied not in (None, True, False):
             raise ConfigurationError(f"applied must be True, False or None, not {applied!r}")
-        self._tell("time out", key, op, times, lambda op: self._driver.timed_out(op, applied))
+        self._tell("time out", key, op, times, lambda op: self._fake.timed_out(op, applied))
 
     def fail(
         self,
@@ -126,7 +126,7 @@ class FaultInjection(Operations[T]):
         The call has no effect, and `maybe_applied` is False. For QuorumTimeout, use `time_out`.
         """
         name = error.__name__ if isinstance(error, type) else type(error).__name__
-        self._tell(f"fail with {name}", key, op, times, self._driver.made(error))
+        self._tell(f"fail with {name}", key, op, times, self._fake.made(error))
 
     def slow(
         self,
@@ -148,27 +148,27 @@ class FaultInjection(Operations[T]):
 
     def reset(self) -> None:
         """Remove all injected faults. Stored values are kept."""
-        self._driver.rules.clear()
+        self._fake.rules.clear()
 
     @property
     def pending(self) -> list[str]:
         """Descriptions of the injected faults whose `times` count is not used up yet."""
-        return [rule.text for rule in self._driver.rules if rule.times]
+        return [rule.text for rule in self._fake.rules if rule.times]
 
     @property
     def calls(self) -> list[Call]:
         """Every operation so far, oldest first. Clear the list to ignore a test's setup."""
-        return self._driver.calls
+        return self._fake.calls
 
     @property
     def now(self) -> float:
         """Virtual seconds since it was made."""
-        return self._driver.clock.at_ms / 1000
+        return self._fake.clock.at_ms / 1000
 
     def advance(self, seconds: Seconds) -> None:
         """Advance virtual time, which applies to TTLs and deadlines."""
-        self._driver.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
-        self._driver.notify()
+        self._fake.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
+        self._fake.notify()
 
 
 class FakeBucket(FaultInjection[T], VirtualBucket[T]):
@@ -222,7 +222,7 @@ class FakeClient(FakeBucket[Any], VirtualClient):
     def __init__(self, *, seed: int = 0, **options: Any) -> None:
         resolved, merge, codec = _resolve(options)
         VirtualClient.__init__(self, FakeDriver(seed), resolved, merge, codec)
-        self._driver.decoders[self.name] = self._coder.decode
+        self._fake.decoders[self.name] = self._calls.coder.decode
 
 
 def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
@@ -313,4 +313,4 @@ class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
     def __init__(self, *, seed: int = 0, **options: Any) -> None:
         resolved, merge, codec = _resolve(options)
         VirtualAsyncClient.__init__(self, _AsyncDriver(seed), resolved, merge, codec)
-        self._driver.decoders[self.name] = self._coder.decode
+        self._fake.decoders[self.name] = self._calls.coder.decode

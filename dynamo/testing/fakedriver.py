@@ -17,7 +17,7 @@ from dynamo.client.calls.changes import said
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.metrics import ClientMetrics
-from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Node, Op
+from dynamo.client.protocol.op import CLIENT, PAUSE, Node, Op
 from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
@@ -244,7 +244,7 @@ class FakeDriver:
             return
         bucket = groups.split(op.key).bucket
         name, key = bucket.decode(), outcomes.shown_key(op.key)
-        payload = op.tail[TAIL_PAYLOAD] if op.kind is m.Put else b""
+        payload = op.params.payload if op.kind is m.Put else b""
         if payload and op.flags & m.UPDATE:
             value: Any = said(payload)
         else:

@@ -11,6 +11,7 @@ from itertools import count, islice
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
@@ -63,14 +64,14 @@ class FakeStore:
         if op.kind is m.Scan:
             return self._scan(op, wall_ms)
         if op.kind is m.Range:
-            return self._range(op.key, op.tail[1], wall_ms)
+            return self._range(op.key, op.params.span, wall_ms)
         held = buckets.properties_of(self._properties, op.key)
         if op.kind is m.Put and not op.put_id:
             op.put_id = self._next_id()
         asked: m.Put | m.Get = (
-            m.Get(0, 0, op.key, 0, 0, *op.tail)
+            m.Get(0, 0, op.key, 0, 0, *astuple(op.params))
             if op.kind is m.Get
-            else m.Put(0, 0, op.key, 0, 0, op.mode, op.context, op.put_id, 0, *op.tail)
+            else m.Put(0, 0, op.key, 0, 0, op.mode, op.context, op.put_id, 0, *astuple(op.params))
         )
         if why := buckets.mismatch(held, asked):
             raise Refusal(m.WRONG_TYPE, why)
@@ -87,7 +88,7 @@ class FakeStore:
         """Set bucket properties, the only admin change that a client makes."""
         try:
             name, made = buckets.changed(
-                self._properties, len(NAMES), msgspec.json.decode(op.tail[1])
+                self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
         except Unwanted as refusal:
             told = {"error": refusal.error, "try": refusal.advice}
@@ -106,7 +107,7 @@ class FakeStore:
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
-        _, _, _, match, start, limit, relayed_to, _ = op.tail
+        match, start, limit = op.params.match, op.params.start, op.params.limit
         rows = sorted((storage_key(key, PARTITIONS), key) for key in self._rows)
         page = [(skey, key) for skey, key in rows if skey > start]
         upto = page[limit - 1][0] if len(page) > limit else b""
@@ -115,7 +116,7 @@ class FakeStore:
             for _, key in page[:limit]
             if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
         ]
-        return m.ScanIs(0, keys, upto, 1, relayed_to)
+        return m.ScanIs(0, keys, upto, 1, op.params.node)
 
     def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
         """One page of a group's keys with a value, in order."""

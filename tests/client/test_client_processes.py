@@ -548,13 +548,18 @@ def test_pickled_view_keeps_its_options_type_merge_function_and_codec(ring: Fake
         view = kv.bucket("carts", type=dict[str, int], merge=dynamo.merge.union).with_options(r=1)
         again = there_and_back(view)
         for mine, its in ((view, again), (kv, there_and_back(kv))):
-            assert its._options == mine._options
+            assert its._calls.options == mine._calls.options
             assert its.name == mine.name
-            assert (its._coder.name, its._coder.type) == (mine._coder.name, mine._coder.type)
-            assert repr(its._merge) == repr(mine._merge)
+            assert (its._calls.coder.name, its._calls.coder.type) == (
+                mine._calls.coder.name,
+                mine._calls.coder.type,
+            )
+            assert repr(its._calls.merge) == repr(mine._calls.merge)
         view["a"] = {"tea": 1}
         assert again["a"] == {"tea": 1}
-        assert there_and_back(kv.bucket("own", codec=Own()))._coder.encode("k", "v") == b"\x80v"
+        assert (
+            there_and_back(kv.bucket("own", codec=Own()))._calls.coder.encode("k", "v") == b"\x80v"
+        )
 
 
 class Own:
@@ -572,7 +577,7 @@ class Own:
 def test_composed_merge_functions_can_be_pickled(ring: FakeRing) -> None:
     by_field = dynamo.merge.by_field({"tags": dynamo.merge.union}, dynamo.merge.greatest(len))
     with dynamo.connect(ring.url, merge=by_field) as kv:
-        merge = there_and_back(kv)._merge
+        merge = there_and_back(kv)._calls.merge
     siblings = [{"tags": [1], "name": "Ada"}, {"tags": [2], "name": "Adele"}]
     assert merge(siblings) == by_field(siblings) == {"tags": [2, 1], "name": "Adele"}
 
@@ -590,7 +595,7 @@ def test_pickled_views_keep_their_session_and_crdt_handles_work() -> None:
         mine = kv.with_session(dynamo.Session(keys_max=7))
         mine["a"] = 1
         again = there_and_back(mine)
-        assert again._session.floors == mine._session.floors != {}
+        assert again._calls.session.floors == mine._calls.session.floors != {}
         assert again["a"] == 1
         hits = there_and_back(kv.counter("hits"))
         hits.increment()

@@ -21,6 +21,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.budget import RETRIES
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
@@ -63,14 +64,16 @@ class Desk:
             assert self.ended() == [op]
 
     def put(self, timeout_ms: int = 900, **more: Any) -> Op:
-        tail = (more.pop("w", 0), more.pop("pw", 0), m.SLOPPY, 0, more.pop("value", b"v"))
-        op = Op(m.Put, more.pop("key", KEY), self.now + timeout_ms, tail, **more)
+        params = PutParams(
+            more.pop("w", 0), more.pop("pw", 0), m.SLOPPY, 0, more.pop("value", b"v")
+        )
+        op = Op(m.Put, more.pop("key", KEY), self.now + timeout_ms, params, **more)
         self.session.submit(self.now, op)
         return op
 
     def get(self, timeout_ms: int = 900, **more: Any) -> Op:
-        tail = (more.pop("r", 0), more.pop("pr", 0), m.SLOPPY)
-        op = Op(m.Get, more.pop("key", KEY), self.now + timeout_ms, tail, **more)
+        params = GetParams(more.pop("r", 0), more.pop("pr", 0), m.SLOPPY)
+        op = Op(m.Get, more.pop("key", KEY), self.now + timeout_ms, params, **more)
         self.session.submit(self.now, op)
         return op
 
@@ -301,7 +304,7 @@ def test_overloaded_batch_request_is_retried_until_accepted() -> None:
 
 def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
     def flow() -> Any:
-        yield Op(m.Get, KEY, 10_000, (0, 0, m.SLOPPY))
+        yield Op(m.Get, KEY, 10_000, GetParams(0, 0, m.SLOPPY))
 
     under_way: list[Op] = []
     lengths = []
@@ -1072,8 +1075,8 @@ def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
 
 
 def update(desk: Desk, timeout_ms: int = 900) -> Op:
-    tail = (0, 0, m.SLOPPY | m.UPDATE, 0, b"+1")
-    op = Op(m.Put, KEY, desk.now + timeout_ms, tail)
+    params = PutParams(0, 0, m.SLOPPY | m.UPDATE, 0, b"+1")
+    op = Op(m.Put, KEY, desk.now + timeout_ms, params)
     desk.session.submit(desk.now, op)
     return op
 

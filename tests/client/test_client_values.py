@@ -14,6 +14,8 @@ import pytest
 
 import dynamo
 from dynamo.client import merge
+from dynamo.client.calls import operations, writing
+from dynamo.client.calls.call_context import ReadOptions, WriteOptions
 from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -42,7 +44,7 @@ def test_put_without_a_read_uses_the_last_context_the_client_received() -> None:
 def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> None:
     for doubtful in (False, True):
         hand = Hand()
-        flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
+        flow = operations.put(hand._calls, "k", 1, dynamo.AUTO, WriteOptions())
         first = next(flow)
         first.put_id, first.sent, first.uncertain = b"id", 2, doubtful
         first.answer = conflict(b"c2", "theirs")
@@ -59,7 +61,7 @@ def test_repeated_conflict_from_an_old_node_falls_back_to_a_causal_put() -> None
 
 def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
     hand = Hand()
-    flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
+    flow = operations.put(hand._calls, "k", 1, dynamo.AUTO, WriteOptions())
     first = next(flow)
     first.started_ms, first.deadline_ms, first.asked_ms, first.ended_ms = 0, 1_000, 749, 750
     first.answer = conflict(b"c2", "theirs")
@@ -229,7 +231,7 @@ def test_put_over_unread_siblings_falls_back_to_blind_on_old_nodes() -> None:
 def test_put_with_a_merge_function_merges_siblings_on_each_round() -> None:
     hand = Hand("+".join)  # the value being put counts as the newest
     hand.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), written(b"c4"))
-    assert [CODER.decode("k", op.tail[4]) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
+    assert [CODER.decode("k", op.params.payload) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
     assert hand.last == (m.AUTO, b"c3", "c+a+b")
     assert not any(op.put_id for op in hand.ops), "each is a put of its own"
 
@@ -278,7 +280,7 @@ def test_modify_reapplies_its_function_after_a_concurrent_write() -> None:
 
 def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
     hand = Hand()
-    flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
+    flow = writing.modify(hand._calls, "k", lambda x: x + 1, 0)
     get = next(flow)
     get.answer = found(b"c1", 1)
     put = flow.send(get)
@@ -293,7 +295,7 @@ def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
 def test_modify_near_its_deadline_raises_unapplied_unless_it_can_merge() -> None:
     for chosen in (None, max):
         hand = Hand(chosen)
-        flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
+        flow = writing.modify(hand._calls, "k", lambda x: x + 1, 0)
         get = next(flow)
         get.started_ms, get.deadline_ms, get.answer = 0, 1_000, found(b"c1", 1)
         put = flow.send(get)
@@ -317,7 +319,7 @@ def test_modify_merges_siblings_before_and_after() -> None:
     hand = Hand(max)
     answers = (found(b"c1", 1, 5), written(b"c2", 6, 9), written(b"c3"))
     assert hand.modify(lambda x: x + 1, *answers) == 9
-    assert [op.tail[4] for op in hand.ops[1:]] == [CODER.encode("k", v) for v in (6, 9)]
+    assert [op.params.payload for op in hand.ops[1:]] == [CODER.encode("k", v) for v in (6, 9)]
     assert hand.last == (m.CAUSAL, b"c2", 9)
 
 
@@ -340,16 +342,28 @@ def test_modify_keeps_the_ttl_unless_given_a_new_one() -> None:
     ends = m.GetOk(1, b"c1", [[1_000, payload, 61_000]], ["n1", "n2"])
     for ttl, expected in ((None, 60_000), (5, 5_000)):
         hand = Hand()
-        hand.run(hand._modify("k", lambda x: x + 1, 0, N, N, N, ttl), ends, written(b"c2"))
-        assert hand.ops[-1].tail[3] == expected
+        hand.run(
+            writing.modify(hand._calls, "k", lambda x: x + 1, 0, WriteOptions(ttl=ttl)),
+            ends,
+            written(b"c2"),
+        )
+        assert hand.ops[-1].params.ttl_ms == expected
         assert bool(hand.ops[-1].flags & m.KEEP_TTL) is (ttl is None)
 
 
 def test_pop_and_setdefault_retry_after_a_concurrent_write() -> None:
     hand = Hand()
-    assert hand.run(hand._pop("k", N), found(b"c1", 1), conflict(b"c2", 2), written(b"c3")) == 2
+    assert (
+        hand.run(
+            writing.pop(hand._calls, "k", N), found(b"c1", 1), conflict(b"c2", 2), written(b"c3")
+        )
+        == 2
+    )
     assert hand.last == (m.AUTO, b"c2", None)
-    assert hand.run(hand._setdefault("k", 1), found(b"c0"), conflict(b"c1", "theirs")) == "theirs"
+    assert (
+        hand.run(writing.setdefault(hand._calls, "k", 1), found(b"c0"), conflict(b"c1", "theirs"))
+        == "theirs"
+    )
 
 
 # --- overlapping calls ------------------------------------------------------------------------
@@ -407,7 +421,7 @@ def test_get_many_sorts_keys_into_found_missing_and_failed() -> None:
             return dynamo.QuorumTimeout("too late")
         return found(b"c", "v") if name == b"found" else found(b"c")
 
-    results = run_batch(hand._get_many(keys, N, N, N, N, N, False), answer, [])
+    results = run_batch(operations.get_many(hand._calls, keys, ReadOptions()), answer, [])
     assert results.found == {"found": "v"}
     assert results.missing == ["missing"]
     assert {key: type(error) for key, error in results.failed.items()} == {
@@ -424,10 +438,12 @@ def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> No
     def answer(op: Op) -> Any:
         return dynamo.QuorumTimeout("late") if op.key[-1:] == b"b" else written(b"c")
 
-    results = run_batch(hand._put_many(items, dynamo.AUTO, N, N, N, N, N, N, False), answer, [])
+    results = run_batch(
+        operations.put_many(hand._calls, items, dynamo.AUTO, WriteOptions(), False), answer, []
+    )
     assert isinstance(results.found["a"], dynamo.Written)
     assert isinstance(results.failed["b"], dynamo.QuorumTimeout)
-    flow = hand._put_many(items, dynamo.AUTO, N, N, N, N, N, N, True)
+    flow = operations.put_many(hand._calls, items, dynamo.AUTO, WriteOptions(), True)
     with pytest.raises(dynamo.BatchError) as caught:
         run_batch(flow, answer, [])
     assert set(caught.value.failed) == {"b"}
@@ -443,14 +459,16 @@ def test_batch_bounds_operations_and_bytes_in_flight() -> None:
     hand = Hand()
     together: list[int] = []
     keys = [f"k{i}" for i in range(2_000)]
-    flow = hand._get_many(keys, N, N, N, N, N, False)
+    flow = operations.get_many(hand._calls, keys, ReadOptions())
     results = run_batch(flow, lambda op: found(b"c", 1), together)
     assert len(results.found) == 2_000
     assert max(together) == 512
     big = {f"k{i}": b"x" * (4 << 20) for i in range(12)}
     together = []
     run_batch(
-        hand._put_many(big, None, N, N, N, N, N, N, False), lambda op: written(b"c"), together
+        operations.put_many(hand._calls, big, None, WriteOptions(), False),
+        lambda op: written(b"c"),
+        together,
     )
     assert max(together) <= 5
 

@@ -69,7 +69,7 @@ def test_access_denied_is_raised_without_waiting() -> None:
     (asked,) = next(rounds)
     asked.answer = ring_is(1, [("n1", "10.0.0.1", 7001)])
     ops = rounds.send([asked])
-    while ops[0].kind != m.Status or ops[0].tail[0] != "roots":  # the sync trigger is optional
+    while ops[0].kind != m.Status or ops[0].params.what != "roots":  # the sync trigger is optional
         ops[0].error = dynamo.AccessDenied("the key is not given for admin")
         ops = rounds.send(ops)
     ops[0].error = dynamo.AccessDenied("the key is not given for metrics")

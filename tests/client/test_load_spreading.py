@@ -15,6 +15,7 @@ from dynamo.client.deadlines import now_ms as clock_ms
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrites
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
@@ -24,13 +25,13 @@ from tests.support.client_fakes import TAG, FakeRing, ring_is
 MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in (1, 2, 3)]
 PRIMARY = "127.0.0.1:1"
 KEYS = [full_key(b"default", b"%d" % i) for i in range(600)]
-PUT = (0, 0, m.SLOPPY, 0, b"v")
+PUT = PutParams(0, 0, m.SLOPPY, 0, b"v")
 
 
-def requests(engine: Engine, now_ms: int, kind: Any, tail: Any) -> Counter[str]:
+def requests(engine: Engine, now_ms: int, kind: Any, params: Any) -> Counter[str]:
     """Request every key, acknowledge the puts, and count the messages for each node."""
     for key in KEYS:
-        engine.submit(now_ms, Op(kind, key, now_ms + 900, tail))
+        engine.submit(now_ms, Op(kind, key, now_ms + 900, params))
     counts: Counter[str] = Counter()
     while frames := engine.outgoing(now_ms):
         for address, message in [(to, one) for to, messages in frames for one in messages]:
@@ -47,22 +48,22 @@ def requests(engine: Engine, now_ms: int, kind: Any, tail: Any) -> Counter[str]:
 def test_reads_use_all_replicas_except_just_after_a_write(r: int) -> None:
     engine = Engine([PRIMARY], random.Random(1))
     assert requests(engine, 1, m.Put, PUT) == {PRIMARY: 600}
-    assert requests(engine, RECENT_MS, m.Get, (r, 0, m.SLOPPY))[PRIMARY] == 600
-    later = requests(engine, 3 * RECENT_MS, m.Get, (r, 0, m.SLOPPY))
+    assert requests(engine, RECENT_MS, m.Get, GetParams(r, 0, m.SLOPPY))[PRIMARY] == 600
+    later = requests(engine, 3 * RECENT_MS, m.Get, GetParams(r, 0, m.SLOPPY))
     assert list(later.values()) == pytest.approx([200 * r] * 3, rel=0.2)
 
 
 def test_a_put_that_was_not_applied_does_not_send_reads_to_the_primary() -> None:
     engine = Engine([PRIMARY], random.Random(1))
-    requests(engine, 1, m.Get, (1, 0, m.SLOPPY))
+    requests(engine, 1, m.Get, GetParams(1, 0, m.SLOPPY))
     for key in KEYS:
         engine.submit(2, Op(m.Put, key, 2, PUT))  # fails at once: its deadline has passed
-    reads = requests(engine, 3, m.Get, (1, 0, m.SLOPPY))
+    reads = requests(engine, 3, m.Get, GetParams(1, 0, m.SLOPPY))
     assert list(reads.values()) == pytest.approx([200] * 3, rel=0.2)
 
 
 def test_reads_of_written_keys_are_spread_for_a_while_after_an_overload() -> None:
-    engine, get = Engine([PRIMARY], random.Random(1)), (1, 0, m.SLOPPY)
+    engine, get = Engine([PRIMARY], random.Random(1)), GetParams(1, 0, m.SLOPPY)
     requests(engine, 1, m.Put, PUT)
     engine.submit(2, Op(m.Put, KEYS[0], 900, PUT, tries=1))
     ((address, (put,)),) = engine.outgoing(2)
@@ -73,12 +74,12 @@ def test_reads_of_written_keys_are_spread_for_a_while_after_an_overload() -> Non
 
 def test_rejected_reads_go_to_one_node_until_the_overload_ends() -> None:
     engine = Engine([PRIMARY], random.Random(1))
-    requests(engine, 1, m.Get, (1, 0, m.SLOPPY))
+    requests(engine, 1, m.Get, GetParams(1, 0, m.SLOPPY))
 
     def direct_reads(overloaded: bool) -> int:
         count = 0
         for key in KEYS:
-            engine.submit(2, Op(m.Get, key, 900, (2, 0, m.SLOPPY)))
+            engine.submit(2, Op(m.Get, key, 900, GetParams(2, 0, m.SLOPPY)))
             for address, (get,) in engine.outgoing(2):
                 assert isinstance(get, m.Get)
                 count += bool(get.flags & m.BRIEF)
@@ -132,7 +133,7 @@ def test_a_batch_uses_the_full_window_on_a_fast_node_at_any_distance(link_ms: in
 @pytest.mark.parametrize("blocking", [True, False])
 def test_a_batch_sends_after_each_slice_of_finished_operations(blocking: bool) -> None:
     def flow(engine: Engine) -> Any:
-        pauses = [Op(PAUSE, b"", 0, ()) for _ in range(2 * SLICE_OPS + 1)]  # they end together
+        pauses = [Op(PAUSE, b"", 0) for _ in range(2 * SLICE_OPS + 1)]  # they end together
         assert (yield pauses) == pauses[:SLICE_OPS]
         sent = engine._outbox.sent
         put = Op(m.Put, KEYS[0], clock_ms() + 60_000, PUT)

@@ -22,7 +22,7 @@ def test_merged_values_expire_with_the_last_of_them() -> None:
     for value in answer.values:
         value.append(value[0] + 60_000)  # by the coordinator's clock
     hand.get(answer, written(b"d"))
-    assert hand.ops[-1].tail[3] == 60_000
+    assert hand.ops[-1].params.ttl_ms == 60_000
 
 
 def test_modify_succeeds_if_only_the_merge_write_back_fails() -> None:

@@ -359,7 +359,11 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
     node = SimpleNamespace(_context=context, _settings=SimpleNamespace(config=config), _guard=None)
     node._socket = partial(Server._socket, cast(Any, node))
     cluster = SimpleNamespace(
-        name="n1", people=1, peers=lambda: list(members), member=members.get, outlived=None
+        name="n1",
+        membership_version=1,
+        peers=lambda: list(members),
+        member=members.get,
+        outlived=None,
     )
     connect = partial(Server._connect, cast(Any, node))
     peers = Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: -1)

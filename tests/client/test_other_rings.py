@@ -15,6 +15,7 @@ from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.other_rings import QUIET_MS
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
@@ -47,12 +48,14 @@ class Network:
         self.now += 60_000
 
     def get(self, timeout_ms: int = 1_000, binding: Binding | None = None) -> Op:
-        op = Op(m.Get, KEY, self.now + timeout_ms, (0, 0, m.SLOPPY))
+        op = Op(m.Get, KEY, self.now + timeout_ms, GetParams(0, 0, m.SLOPPY))
         op.binding = binding
         return self.run(op)
 
     def put(self, mode: int = m.AUTO, context: bytes = b"", flags: int = 0) -> Op:
-        return self.run(Op(m.Put, KEY, self.now + 1_000, (0, 0, flags, 0, b"v"), mode, context))
+        return self.run(
+            Op(m.Put, KEY, self.now + 1_000, PutParams(0, 0, flags, 0, b"v"), mode, context)
+        )
 
     def run(self, op: Op) -> Op:
         """Like a blocking call: the engine runs only until the operation has finished."""

@@ -90,7 +90,7 @@ def test_a_write_that_only_a_stopped_node_has_is_not_taken_for_purged(ring):
     ring.partition([nodes[4]])
     ring.advance(3)
     isolated = ring.client(via=nodes[4], w=1).group("inbox")
-    isolated._session = inbox._session
+    isolated._calls.session = inbox._calls.session
     isolated.put("deleted", "in a hint")
     ring.kill(nodes[4])
     ring.heal()

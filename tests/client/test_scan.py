@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 import dynamo
 import dynamo.sim
@@ -14,6 +14,7 @@ from dynamo.client.calls.scan import Walk, _Listing, from_cursor, to_cursor
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
@@ -326,7 +327,7 @@ class Walker:
         self.walk = Walk(
             match, after, level, Options(**options), until=lambda timeout: hand.now + 1_000,
             get=lambda full, count: Op(
-                m.Get, full, hand.now + 1_000, (count or level, 0, m.SLOPPY)
+                m.Get, full, hand.now + 1_000, GetParams(count or level, 0, m.SLOPPY)
             ),
             clock=lambda: 0, partial=partial,
         )  # fmt: skip
@@ -343,7 +344,7 @@ class Walker:
         self.asked.append((via, op))
         answer = None
         if via in live:
-            hand.flying.append(("client", via, op.kind(*head, *op.tail)))
+            hand.flying.append(("client", via, op.kind(*head, *astuple(op.params))))
             for _ in range(200):
                 hand.run(1)
                 answer = hand.answer()
@@ -474,7 +475,7 @@ def test_partial_scan_misses_nothing_when_a_quorum_is_up(hand):
     walker = Walker(hand, 1, partial=True)
     assert sorted(walker.all()) == everything()
     assert walker.walk.missing == set()
-    assert {op.tail[0] for _, op in walker.asked if op.kind == m.Get} == {2}
+    assert {op.params.r for _, op in walker.asked if op.kind == m.Get} == {2}
 
 
 def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
@@ -584,7 +585,8 @@ def test_a_scan_through_one_node_needs_a_quorum(hand):
 def test_a_scan_through_a_node_that_cannot_relay_is_refused(hand):
     class Old(Walker):
         def run(self, op):
-            op.tail = op.tail[:6]  # older releases ignore the replica's name
+            if op.kind is m.Scan:  # older releases ignore the replica's name
+                op.params = replace(op.params, node="", groups=0)
             super().run(op)
 
     with pytest.raises(ConfigurationError, match="via="):
@@ -640,7 +642,7 @@ def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
 
     def short(self, op: Op) -> None:
         if op.kind == m.Scan and op.pin == "n3":
-            op.tail = (*op.tail[:5], 1)
+            op.params = replace(op.params, limit=1, node="", groups=0)
         real(self, op)
 
     walker = Walker(hand)
@@ -656,7 +658,9 @@ def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
         real(self, op)
         if op.kind == m.Scan and op.pin == "n3" and op.answer is not None:
             keys = [
-                key for key in bad if type(key) is not bytes or hand_partition(key) != op.tail[0]
+                key
+                for key in bad
+                if type(key) is not bytes or hand_partition(key) != op.params.partition
             ]
             op.answer = replace(op.answer, keys=keys or [b""])
 
@@ -673,8 +677,8 @@ def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(hand):
 
     def turning(self, op: Op) -> None:
         real(self, op)
-        if op.kind == m.Scan and op.pin == "n3" and op.answer is not None and op.tail[4]:
-            op.answer = replace(op.answer, upto=op.tail[4], stamp=1)
+        if op.kind == m.Scan and op.pin == "n3" and op.answer is not None and op.params.start:
+            op.answer = replace(op.answer, upto=op.params.start, stamp=1)
 
     walker = Walker(hand)
     walker.run = turning.__get__(walker)

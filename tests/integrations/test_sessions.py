@@ -151,7 +151,7 @@ def test_rotations_during_an_outage_are_verified_afterwards(ring: Ring) -> None:
     def unverified() -> int:
         request = Request(kv, key)
         assert request == ADA
-        return len(request.stored.run(read(kv.bucket("sessions"), key)).record.unverified)
+        return len(request.stored.run(read(kv.bucket("sessions")._calls, key)).record.unverified)
 
     assert unverified() == UNVERIFIED_MAX
     heal(ring)

@@ -130,7 +130,7 @@ class Notes:
         if op.kind == m.Put:
             step.frail = op.levels[0] == 1
             step.unread = bool(flags & m.UNREAD)
-            step.uid = uid_of(op.tail[4][1:].decode()) if kind == PUT else self.uid()
+            step.uid = uid_of(op.params.payload[1:].decode()) if kind == PUT else self.uid()
             if op.context and kind != UPDATE:
                 with self._lock:
                     step.over = list(self._seen[op.key, op.context])

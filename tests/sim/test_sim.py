@@ -25,6 +25,7 @@ import pytest
 
 from dynamo.cli.simulator.sim_seed import core_lines
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, Params, PutParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -273,15 +274,15 @@ class Ring:
     def run(self, ms: int) -> None:
         self.world.run_until(self.world.now_ms + ms)
 
-    def ask(self, kind: int, tail: tuple[Any, ...], node: str, timeout_ms: int = 100) -> Op:
-        op = Op(kind, KEY, self.world.now_ms + timeout_ms, tail, tries=1, pin=node)
+    def ask(self, kind: int, params: Params, node: str, timeout_ms: int = 100) -> Op:
+        op = Op(kind, KEY, self.world.now_ms + timeout_ms, params, tries=1, pin=node)
         self.client.submit(op, lambda op: None)
         self.world.uids[op.put_id] = "v"
         self.world.attend(self.client)
         return op
 
     def put(self, node: str, **how: int) -> Op:
-        return self.ask(m.Put, (0, 0, m.SLOPPY, 0, b"\0v"), node, **how)
+        return self.ask(m.Put, PutParams(0, 0, m.SLOPPY, 0, b"\0v"), node, **how)
 
     def held_by(self) -> list[str]:
         skey = ring.storage_key(KEY, CONFIG.partitions)
@@ -358,7 +359,9 @@ def test_only_copy_detects_a_row_on_a_single_disk() -> None:
 
 def test_paused_node_drops_requests_that_expired_meanwhile() -> None:
     cluster = Ring()
-    cluster.ask(m.Get, (1, 0, 0), "n1")  # n1 needs an earlier frame to estimate a frame's age
+    cluster.ask(
+        m.Get, GetParams(1, 0, 0), "n1"
+    )  # n1 needs an earlier frame to estimate a frame's age
     cluster.run(20)
     cluster.world.pause("n1")
     op = cluster.put("n1", timeout_ms=100)

@@ -6,8 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 import dynamo
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls import operations, writing
+from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
+from dynamo.client.deadlines import SystemClock
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.options import Options
 from dynamo.client.protocol.metrics import ClientMetrics
@@ -33,16 +36,20 @@ def written(context: bytes, *siblings: Any) -> Message:
 
 
 class Core:
-    def __init__(self) -> None:
+    def __init__(self, run: Callable[[Any], Any]) -> None:
+        self.run = run
+        self.engine = None
+        self.clock = SystemClock()
         self.callers = Callers()
         self.figures = ClientMetrics()
 
 
-class Hand(Operations[Any]):
+class Hand(View[Any]):
     """A client whose operations get scripted responses. `ops` records the operations sent."""
 
     def __init__(self, merge: Any = None, **options: Any) -> None:
-        super().__init__(Core(), Options(**options), Coder(), merge, "default")
+        core = Core(lambda flow: self.run(flow, written(b"resolved")))
+        super().__init__(core, Options(**options), Coder(), merge, "default")
         self.ops: list[Op] = []
 
     __slots__ = ("ops",)
@@ -68,26 +75,23 @@ class Hand(Operations[Any]):
             return stop.value
 
     def put(self, value: Any, *answers: Message, context: Any = dynamo.AUTO, key: Any = "k") -> Any:
-        return self.run(self._put(key, value, context, N, N, N, N, N, N), *answers)
+        return self.run(operations.put(self._calls, key, value, context, WriteOptions()), *answers)
 
     def delete(self, *answers: Message, context: Any = dynamo.AUTO) -> Any:
-        return self.run(self._delete("k", context, N, N, N, N, N), *answers)
+        return self.run(operations.delete(self._calls, "k", context, WriteOptions()), *answers)
 
     def get(self, *answers: Message, default: Any = None, merge: Any = None) -> Any:
-        return self.run(self._get("k", default, N, N, N, N, merge), *answers)
+        return self.run(operations.get(self._calls, "k", default, merge=merge), *answers)
 
     def read(self, *answers: Message) -> Any:
-        return self.run(self._read("k", N, N, N, N), *answers)
+        return self.run(operations.read(self._calls, "k"), *answers)
 
     def modify(self, fn: Callable[[Any], Any], *answers: Message, default: Any = None) -> Any:
-        return self.run(self._modify("k", fn, default, N, N, N), *answers)
-
-    def _carry_out(self, flow: Any) -> Any:
-        return self.run(flow, written(b"resolved"))
+        return self.run(writing.modify(self._calls, "k", fn, default), *answers)
 
     @property
     def last(self) -> tuple[int, bytes, Any]:
         """The mode, context and value of the last put."""
         op = self.ops[-1]
-        payload = op.tail[4]
+        payload = op.params.payload
         return op.mode, op.context, CODER.decode("k", payload) if payload else None

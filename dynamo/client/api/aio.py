@@ -1,3 +1,4 @@
+# Generated from blocking.py. Do not edit: run `python -m tests.support.generate_aio`.
 """The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from dynamo.client.api.unsupported import (
     only_a_key,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
-from dynamo.client.calls import buckets, clearing, conditional
+from dynamo.client.calls import buckets, clearing, conditional, operations, writing
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.call_context import ReadOptions, WriteOptions, checked_merge
 from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
-from dynamo.client.calls.view import Key, checked_merge
+from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.encoding.codec import Codec, Coder
@@ -41,17 +42,17 @@ from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
 from dynamo.client.origin import unseen
 from dynamo.client.protocol.op import Op, Patient
+from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
-    from dynamo.client.calls import guarantees
+    from dynamo.client.calls.guarantees import Session
 
 T = TypeVar("T")
 D = TypeVar("D")
-R = TypeVar("R")
 
 
-class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
+class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
     """A namespace of keys, with the methods of `Bucket` as coroutines."""
 
     __slots__ = ()
@@ -62,9 +63,6 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
     def _view(self) -> Callable[..., Any]:
         return AsyncBucket
-
-    def _carry_out(self, flow: Any) -> Any:
-        return self._core.run(flow)
 
     @overload
     async def get(
@@ -108,7 +106,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         come from primary replicas. `timeout` is in seconds. Raises QuorumUnavailable or
         QuorumTimeout if too few replicas respond.
         """
-        return await self._core.run(self._get(key, default, r, pr, sloppy, timeout, merge))
+        options = ReadOptions(r, pr, sloppy, timeout)
+        return await self._core.run(operations.get(self._calls, key, default, options, merge))
 
     async def read(
         self,
@@ -124,7 +123,7 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
-        flow = self._read(key, r, pr, sloppy, timeout)
+        flow = operations.read(self._calls, key, ReadOptions(r, pr, sloppy, timeout))
         return await self._core.run(explained(flow) if explain else flow)
 
     async def put(
@@ -153,12 +152,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         acknowledgements must come from primary replicas. `ttl` and `timeout` are seconds or a
         timedelta. After QuorumTimeout, the write may still be applied.
         """
-        if if_match is None:
-            flow = self._put(key, value, context, w, pw, sloppy, durable, ttl, timeout)
-        else:
-            payload = self._coder.encode(key, value)
-            tail = self._put_tail(w, pw, sloppy, durable, ttl)
-            flow = self._replace(key, payload, if_match, context, tail, timeout)
+        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        flow = operations.put(self._calls, key, value, context, options, if_match)
         return await self._core.run(explained(flow) if explain else flow)
 
     @one_key
@@ -176,11 +171,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         explain: bool = False,
     ) -> Written:
         """Delete a key. A missing key is not an error. The options are those of `put`."""
-        if if_match is None:
-            flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
-        else:
-            tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
-            flow = self._replace(key, b"", if_match, context, tail, timeout)
+        options = WriteOptions(w, pw, sloppy, durable, timeout=timeout)
+        flow = operations.delete(self._calls, key, context, options, if_match)
         return await self._core.run(explained(flow) if explain else flow)
 
     async def add(
@@ -197,7 +189,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         In a healthy ring, exactly one of several racing calls returns True. This is not a lock:
         during failures several can succeed, and their values become siblings.
         """
-        return await self._core.run(conditional.add(self, key, value, ttl, w, timeout))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        return await self._core.run(conditional.add(self._calls, key, value, options))
 
     async def touch(
         self,
@@ -212,7 +205,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This writes a new version of the value, which can survive a concurrent delete during
         failures. Siblings are merged, or raise ConflictError if there is no merge function.
         """
-        return await self._core.run(conditional.touch(self, key, ttl, w, timeout))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        return await self._core.run(conditional.touch(self._calls, key, options))
 
     async def ttl(
         self, key: Key, *, r: Level | None = None, timeout: Seconds | None = None
@@ -221,7 +215,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         Raises KeyMissing if the key has no value.
         """
-        return await self._core.run(conditional.time_left(self, key, r, timeout))
+        options = ReadOptions(r=r, timeout=timeout)
+        return await self._core.run(conditional.time_left(self._calls, key, options))
 
     async def modify(
         self,
@@ -241,7 +236,10 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This is not a lock: during node failures or network partitions, two calls can succeed and
         create siblings. The existing expiry is kept unless `ttl` is given.
         """
-        value: T = await self._core.run(self._modify(key, fn, default, w, timeout, merge, ttl))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        value: T = await self._core.run(
+            writing.modify(self._calls, key, fn, default, options, merge)
+        )
         return value
 
     @overload
@@ -253,15 +251,15 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return await self._core.run(self._pop(key, default))
+        return await self._core.run(writing.pop(self._calls, key, default))
 
     async def setdefault(self, key: Key, value: T) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        found: T = await self._core.run(self._setdefault(key, value))
-        return found
+        current: T = await self._core.run(writing.setdefault(self._calls, key, value))
+        return current
 
     async def get_many(
         self,
@@ -279,7 +277,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         `progress` is called periodically with the number of completed keys.
         """
-        flow = self._get_many(keys, r, pr, sloppy, timeout, merge, raise_on_error, progress)
+        options = ReadOptions(r, pr, sloppy, timeout)
+        flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = await self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -298,8 +297,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Store many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = context, w, pw, sloppy, durable, ttl, timeout
-        flow = self._put_many(items, *options, raise_on_error, progress)
+        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = await self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -314,7 +313,8 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
-        flow = self._delete_many(keys, w, durable, timeout, raise_on_error, progress)
+        options = WriteOptions(w=w, durable=durable, timeout=timeout)
+        flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = await self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -331,7 +331,9 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
         """
-        return await self._core.run_batch(self._delete_all(prefix, rate, progress))
+        return await self._core.run_batch(
+            operations.delete_all(self._calls, prefix, rate, progress)
+        )
 
     def batch(self) -> AsyncBatch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -356,7 +358,7 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         Do not await this call. See `Bucket.scan` for the options and guarantees.
         """
-        return AsyncScan(self, self._walk(prefix, after, r, partial))
+        return AsyncScan(self, self._calls.scan(prefix, after, r, partial))
 
     def watch(
         self,
@@ -401,7 +403,7 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         Do not await this call. See `Bucket.range` for the options and guarantees.
         """
         span = span_of(start, stop, prefix, after, reverse)
-        return AsyncRange(self, self._range(span, limit, r, timeout))
+        return AsyncRange(self, self._calls.range(span, limit, ReadOptions(r=r, timeout=timeout)))
 
     @overload
     def bucket(
@@ -433,7 +435,7 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         """Return a view of this bucket with different default options and the same connections."""
         return cast(AsyncBucket[T], self._with_options(options))
 
-    def with_session(self, session: guarantees.Session) -> AsyncBucket[T]:
+    def with_session(self, session: Session) -> AsyncBucket[T]:
         """Return a view of this bucket with read-your-writes and monotonic reads for `session`.
 
         A read that finds only older data is retried until its deadline, then raises StaleRead.
@@ -442,13 +444,14 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
     async def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
-        op = Op(m.Ring, b"", self._until(timeout), (0,))
+        op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
         answered(await self._core.one(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     async def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
-        op = Patient(m.Ring, b"", self._until(self._options.wait_ms / 1000), (0,))
+        until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
+        op = Patient(m.Ring, b"", until, RingParams())
         answered(await self._core.one(op))
 
     async def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
@@ -457,18 +460,18 @@ class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
         `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
-        await self._core.run_batch(self._wait_converged(timeout, bucket))
+        await self._core.run_batch(operations.wait_converged(self._calls, timeout, bucket))
 
     async def properties(self) -> Properties:
         """Return this bucket's conflict handling, type, default consistency levels and TTL."""
-        return await self._core.run(buckets.read(self))
+        return await self._core.run(buckets.read(self._calls))
 
     async def set_properties(self, **properties: Any) -> Properties:
         """Set bucket properties for all clients, such as `conflicts="newest"` or `ttl=3600`.
 
         None restores a default. An invalid property raises ConfigurationError and changes nothing.
         """
-        return await self._core.run(buckets.change(self, properties))
+        return await self._core.run(buckets.change(self._calls, properties))
 
     # --- CRDTs ----------------------------------------------------------------------------------
 
@@ -521,7 +524,7 @@ class AsyncClient(AsyncBucket[Any]):
         self._core.close()
 
     async def __aenter__(self) -> AsyncClient:
-        if self._options.wait_ms:
+        if self._calls.options.wait_ms:
             try:
                 await self._wait()
             except BaseException:

@@ -15,10 +15,11 @@ from functools import partial
 from types import TracebackType
 from typing import Generic, TypeVar
 
+from dynamo.client.calls import operations
 from dynamo.client.calls.batch import BatchFlow, Flow, batch, later
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.results import Results, Written
-from dynamo.client.calls.view import Key
+from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto
 from dynamo.client.options import Level, Seconds
 
@@ -30,7 +31,7 @@ class Changes(Generic[T]):
 
     __slots__ = ("_flows", "_view", "results")
 
-    def __init__(self, view: Operations[T]) -> None:
+    def __init__(self, view: View[T]) -> None:
         self._view = view
         # One change per full key, because two concurrent writes would become siblings.
         self._flows: dict[bytes, tuple[Key, Callable[[], Flow[Written]]]] = {}
@@ -48,8 +49,8 @@ class Changes(Generic[T]):
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a put. If a key is changed more than once, only the last change is sent."""
-        put = self._view._put
-        self._add(key, partial(put, key, value, context, w, None, None, durable, ttl, timeout))
+        options = WriteOptions(w=w, durable=durable, ttl=ttl, timeout=timeout)
+        self._add(key, partial(operations.put, self._view._calls, key, value, context, options))
 
     def delete(
         self,
@@ -61,15 +62,15 @@ class Changes(Generic[T]):
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a delete."""
-        delete = self._view._delete
-        self._add(key, partial(delete, key, context, w, None, None, durable, timeout))
+        options = WriteOptions(w=w, durable=durable, timeout=timeout)
+        self._add(key, partial(operations.delete, self._view._calls, key, context, options))
 
     def _add(self, key: Key, begin: Callable[[], Flow[Written]]) -> None:
-        self._flows[self._view._full(key)] = key, begin
+        self._flows[self._view._calls.full_key(key)] = key, begin
 
     def _all(self) -> BatchFlow:
         flows = ((key, later(begin)) for key, begin in self._flows.values())
-        return batch(flows, False, self._view._options)
+        return batch(flows, False, self._view._calls.options)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {len(self._flows)} changes>"

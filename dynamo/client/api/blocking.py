@@ -24,15 +24,16 @@ from dynamo.client.api.unsupported import (
     only_a_key,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
-from dynamo.client.calls import buckets, clearing, conditional
+from dynamo.client.calls import buckets, clearing, conditional, operations, writing
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
-from dynamo.client.calls.operations import Operations, refuse_scan
+from dynamo.client.calls.call_context import ReadOptions, WriteOptions, checked_merge
+from dynamo.client.calls.operations import refuse_scan
 from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
-from dynamo.client.calls.view import Key, checked_merge
+from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Codec, Coder
@@ -41,6 +42,7 @@ from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
 from dynamo.client.origin import unseen
 from dynamo.client.protocol.op import Op, Patient
+from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
@@ -50,7 +52,7 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 
-class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
+class Bucket(Picklable, Reflexes, View[T], Generic[T]):
     """A namespace of keys. It supports `[]` and `in`, but not `len()` or direct iteration."""
 
     __slots__ = ()
@@ -61,9 +63,6 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
     def _view(self) -> Callable[..., Any]:
         return Bucket
-
-    def _carry_out(self, flow: Any) -> Any:
-        return self._core.run(flow)
 
     @overload
     def get(
@@ -107,7 +106,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         come from primary replicas. `timeout` is in seconds. Raises QuorumUnavailable or
         QuorumTimeout if too few replicas respond.
         """
-        return self._core.run(self._get(key, default, r, pr, sloppy, timeout, merge))
+        options = ReadOptions(r, pr, sloppy, timeout)
+        return self._core.run(operations.get(self._calls, key, default, options, merge))
 
     def read(
         self,
@@ -123,7 +123,7 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
-        flow = self._read(key, r, pr, sloppy, timeout)
+        flow = operations.read(self._calls, key, ReadOptions(r, pr, sloppy, timeout))
         return self._core.run(explained(flow) if explain else flow)
 
     def put(
@@ -152,12 +152,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         acknowledgements must come from primary replicas. `ttl` and `timeout` are seconds or a
         timedelta. After QuorumTimeout, the write may still be applied.
         """
-        if if_match is None:
-            flow = self._put(key, value, context, w, pw, sloppy, durable, ttl, timeout)
-        else:
-            payload = self._coder.encode(key, value)
-            tail = self._put_tail(w, pw, sloppy, durable, ttl)
-            flow = self._replace(key, payload, if_match, context, tail, timeout)
+        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        flow = operations.put(self._calls, key, value, context, options, if_match)
         return self._core.run(explained(flow) if explain else flow)
 
     @one_key
@@ -175,11 +171,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         explain: bool = False,
     ) -> Written:
         """Delete a key. A missing key is not an error. The options are those of `put`."""
-        if if_match is None:
-            flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
-        else:
-            tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
-            flow = self._replace(key, b"", if_match, context, tail, timeout)
+        options = WriteOptions(w, pw, sloppy, durable, timeout=timeout)
+        flow = operations.delete(self._calls, key, context, options, if_match)
         return self._core.run(explained(flow) if explain else flow)
 
     def add(
@@ -196,7 +189,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         In a healthy ring, exactly one of several racing calls returns True. This is not a lock:
         during failures several can succeed, and their values become siblings.
         """
-        return self._core.run(conditional.add(self, key, value, ttl, w, timeout))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        return self._core.run(conditional.add(self._calls, key, value, options))
 
     def touch(
         self,
@@ -211,7 +205,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This writes a new version of the value, which can survive a concurrent delete during
         failures. Siblings are merged, or raise ConflictError if there is no merge function.
         """
-        return self._core.run(conditional.touch(self, key, ttl, w, timeout))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        return self._core.run(conditional.touch(self._calls, key, options))
 
     def ttl(
         self, key: Key, *, r: Level | None = None, timeout: Seconds | None = None
@@ -220,7 +215,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         Raises KeyMissing if the key has no value.
         """
-        return self._core.run(conditional.time_left(self, key, r, timeout))
+        options = ReadOptions(r=r, timeout=timeout)
+        return self._core.run(conditional.time_left(self._calls, key, options))
 
     def modify(
         self,
@@ -240,7 +236,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This is not a lock: during node failures or network partitions, two calls can succeed and
         create siblings. The existing expiry is kept unless `ttl` is given.
         """
-        value: T = self._core.run(self._modify(key, fn, default, w, timeout, merge, ttl))
+        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        value: T = self._core.run(writing.modify(self._calls, key, fn, default, options, merge))
         return value
 
     @overload
@@ -252,15 +249,15 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return self._core.run(self._pop(key, default))
+        return self._core.run(writing.pop(self._calls, key, default))
 
     def setdefault(self, key: Key, value: T) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        found: T = self._core.run(self._setdefault(key, value))
-        return found
+        current: T = self._core.run(writing.setdefault(self._calls, key, value))
+        return current
 
     def get_many(
         self,
@@ -278,7 +275,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
         `progress` is called periodically with the number of completed keys.
         """
-        flow = self._get_many(keys, r, pr, sloppy, timeout, merge, raise_on_error, progress)
+        options = ReadOptions(r, pr, sloppy, timeout)
+        flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -297,8 +295,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Store many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = context, w, pw, sloppy, durable, ttl, timeout
-        flow = self._put_many(items, *options, raise_on_error, progress)
+        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -313,7 +311,8 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
-        flow = self._delete_many(keys, w, durable, timeout, raise_on_error, progress)
+        options = WriteOptions(w=w, durable=durable, timeout=timeout)
+        flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = self._core.run_batch(flow)
         return results._handed_out(unseen)
 
@@ -330,7 +329,7 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
         """
-        return self._core.run_batch(self._delete_all(prefix, rate, progress))
+        return self._core.run_batch(operations.delete_all(self._calls, prefix, rate, progress))
 
     def batch(self) -> Batch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -368,7 +367,7 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         A scan visits every partition, whatever the prefix; to list related keys, use a `group`.
         It includes the groups whose names start with `prefix`; their entries have `.group` set.
         """
-        return Scan(self, self._walk(prefix, after, r, partial))
+        return Scan(self, self._calls.scan(prefix, after, r, partial))
 
     def watch(
         self,
@@ -426,7 +425,7 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         is lazy, and `timeout` applies to each of its requests.
         """
         span = span_of(start, stop, prefix, after, reverse)
-        return Range(self, self._range(span, limit, r, timeout))
+        return Range(self, self._calls.range(span, limit, ReadOptions(r=r, timeout=timeout)))
 
     @overload
     def bucket(
@@ -467,13 +466,14 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
 
     def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
-        op = Op(m.Ring, b"", self._until(timeout), (0,))
+        op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
         answered(self._core.one(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
-        op = Patient(m.Ring, b"", self._until(self._options.wait_ms / 1000), (0,))
+        until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
+        op = Patient(m.Ring, b"", until, RingParams())
         answered(self._core.one(op))
 
     def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
@@ -482,18 +482,18 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
         `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
-        self._core.run_batch(self._wait_converged(timeout, bucket))
+        self._core.run_batch(operations.wait_converged(self._calls, timeout, bucket))
 
     def properties(self) -> Properties:
         """Return this bucket's conflict handling, type, default consistency levels and TTL."""
-        return self._core.run(buckets.read(self))
+        return self._core.run(buckets.read(self._calls))
 
     def set_properties(self, **properties: Any) -> Properties:
         """Set bucket properties for all clients, such as `conflicts="newest"` or `ttl=3600`.
 
         None restores a default. An invalid property raises ConfigurationError and changes nothing.
         """
-        return self._core.run(buckets.change(self, properties))
+        return self._core.run(buckets.change(self._calls, properties))
 
     # --- CRDTs ----------------------------------------------------------------------------------
 
@@ -529,7 +529,7 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
     # --- dict-style access --------------------------------------------------------------------
 
     def __getitem__(self, key: Key) -> T:
-        return cast(T, self._core.run(self._item(key)))
+        return cast(T, self._core.run(operations.get_item(self._calls, key)))
 
     def __setitem__(self, key: Key, value: T) -> None:
         self.put(key, value)
@@ -538,16 +538,16 @@ class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
         self.delete(key)
 
     def __contains__(self, key: Key) -> bool:
-        return self._core.run(self._contains(key))
+        return self._core.run(operations.contains(self._calls, key))
 
     def __bool__(self) -> bool:
         return True
 
     def __len__(self) -> int:
-        raise refuse_scan("len()", bool(self._group))
+        raise refuse_scan("len()", bool(self._calls.group_prefix))
 
     def __iter__(self) -> Any:
-        raise refuse_scan("iterating over keys", bool(self._group))
+        raise refuse_scan("iterating over keys", bool(self._calls.group_prefix))
 
     def clear(self) -> None:
         """Raise WrongType. Use `delete_all`, which scans the bucket and deletes each key."""

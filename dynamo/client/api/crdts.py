@@ -11,6 +11,7 @@ from collections.abc import Coroutine, Hashable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
+from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.changes import (
     Block,
     Change,
@@ -24,8 +25,7 @@ from dynamo.client.calls.changes import (
     update,
     value,
 )
-from dynamo.client.calls.operations import Operations
-from dynamo.client.calls.view import Key
+from dynamo.client.calls.view import Key, View
 from dynamo.client.options import Seconds
 from dynamo.core.values import convergent as cv
 
@@ -40,20 +40,22 @@ class _Wire:
 
     __slots__ = ("_key", "_kind", "_ttl", "_view")
 
-    def __init__(self, view: Operations[Any], key: Key, kind: int, ttl: Seconds | None) -> None:
-        check_codec(view)
-        view._full(key)  # reject an invalid key or ttl when the handle is created
-        view._put_tail(None, None, None, None, ttl)
-        self._view = view
+    def __init__(self, view: View[Any], key: Key, kind: int, ttl: Seconds | None) -> None:
+        calls = view._calls
+        check_codec(calls)
+        calls.full_key(key)  # reject an invalid key or ttl when the handle is created
+        calls.put_params(WriteOptions(ttl=ttl))
+        self._view = view  # unlike its call context, a view can be pickled
         self._ttl = ttl
         self._key = key
         self._kind = kind
 
     def put(self, changes: list[Change]) -> Any:
-        return self._view._core.run(update(self._view, self._key, self._kind, changes, self._ttl))
+        flow = update(self._view._calls, self._key, self._kind, changes, self._ttl)
+        return self._view._core.run(flow)
 
     def get(self) -> Any:
-        return self._view._core.run(value(self._view, self._key, self._kind))
+        return self._view._core.run(value(self._view._calls, self._key, self._kind))
 
     def __repr__(self) -> str:
         return f"<{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}>"
@@ -66,7 +68,7 @@ class _Handle(Changes[R], Generic[V, R]):
 
     KIND: ClassVar[int]
 
-    def __init__(self, view: Operations[Any], key: Key, ttl: Seconds | None = None) -> None:
+    def __init__(self, view: View[Any], key: Key, ttl: Seconds | None = None) -> None:
         self._wire = _Wire(view, key, self.KIND, ttl)
         super().__init__([], self._wire.put)
 
@@ -130,7 +132,7 @@ class _Map(_Handle[V, R]):
 
     KIND = cv.MAP
 
-    def __init__(self, view: Operations[Any], key: Key, ttl: Seconds | None = None) -> None:
+    def __init__(self, view: View[Any], key: Key, ttl: Seconds | None = None) -> None:
         super().__init__(view, key, ttl)
         # By thread or task. With one block per handle, two threads that share it would write one
         # thread's changes twice and lose the other's.

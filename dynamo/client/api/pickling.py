@@ -19,12 +19,14 @@ from collections import OrderedDict
 from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
+from dynamo.client.deadlines import SystemClock
 from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed, WrongType
@@ -54,11 +56,7 @@ class Picklable:
 
     if TYPE_CHECKING:
         _core: Any
-        _session: Any
-        _group: bytes
-        _options: Options
-        _coder: Coder
-        _merge: Any
+        _calls: CallContext
         name: str
 
     _arrival: ClassVar[type[_Arrival]]  # differs per driver
@@ -70,7 +68,8 @@ class Picklable:
                 f"a {type(self).__name__} cannot be pickled, because its data is in this process: "
                 "create a new one in the other process"
             )
-        options = self._options
+        calls = self._calls
+        options = calls.options
         if options.key:
             options = dataclasses.replace(
                 options, key=str(Path(options.key).expanduser().absolute())
@@ -81,15 +80,16 @@ class Picklable:
             if getattr(options, field.name) != field.default
         }
         seen = None
-        if self._session is not None:
-            from dynamo.client.calls.guarantees import Session  # only needed with a session
+        if calls.session is not None:
+            from dynamo.client.calls.guarantees import Floors, Session  # imported lazily
 
-            session = Session(self._session._limit)
-            session.memory = self._session
-            seen = session.to_token(), self._session._limit
-        codec = self._coder._custom or self._coder.name
-        parts = type(self), ident, given, codec, self._coder.type, self._merge, self.name, seen
-        return _arrived, (*parts, self._group), getattr(self, "__dict__", None) or None
+            session = Session(calls.session._limit)
+            session.memory = cast(Floors, calls.session)
+            seen = session.to_token(), calls.session._limit
+        coder = cast(Coder, calls.coder)
+        codec = coder._custom or coder.name
+        parts = type(self), ident, given, codec, coder.type, calls.merge, self.name, seen
+        return _arrived, (*parts, calls.group_prefix), getattr(self, "__dict__", None) or None
 
     def __copy__(self) -> Any:
         twin = object.__new__(type(self))
@@ -118,7 +118,7 @@ def _arrived(
     options = Options(**given)
     view = object.__new__(kind)
     View.__init__(view, kind._arrival(ident, options), options, Coder(codec, type_), merge, name)
-    view._group = group
+    view._calls.group_prefix = group
     if seen is not None:
         from dynamo.client.calls.guarantees import Session
 
@@ -135,6 +135,7 @@ class _Arrival:
     def __init__(self, ident: bytes, options: Options) -> None:
         self.ident = ident
         self.callers = Callers()
+        self.clock = SystemClock()
         self.closed = False
         self._options = options
         self._core: BlockingDriver | AsyncioDriver | None = None

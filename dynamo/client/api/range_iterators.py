@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.operations import scanned_entry
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import Entry
+from dynamo.client.calls.view import View
 from dynamo.client.protocol.binding import Binding
 
 T = TypeVar("T")
@@ -15,7 +16,7 @@ T = TypeVar("T")
 class _Range(Generic[T]):
     __slots__ = ("_binding", "_group", "_walk")
 
-    def __init__(self, group: Operations[T], walk: RangeWalk) -> None:
+    def __init__(self, group: View[T], walk: RangeWalk) -> None:
         self._group = group
         self._walk = walk
         self._binding = Binding("range")
@@ -38,7 +39,7 @@ class Range(_Range[T]):
                 raise StopIteration
             self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._core)
-        return self._group._found(found)
+        return scanned_entry(self._group._calls, found)
 
 
 class AsyncRange(_Range[T]):
@@ -55,4 +56,4 @@ class AsyncRange(_Range[T]):
                 raise StopAsyncIteration
             await self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._core)
-        return self._group._found(found)
+        return scanned_entry(self._group._calls, found)

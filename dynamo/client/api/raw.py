@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from dynamo.client.api.blocking import Bucket
+from dynamo.client.calls import operations
 from dynamo.client.calls.answers import Identical, answered, joined
 from dynamo.client.calls.batch import Flow, stream
+from dynamo.client.calls.call_context import ReadOptions, WriteOptions
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.causality.context import Context
@@ -24,6 +27,7 @@ from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 
@@ -78,22 +82,22 @@ class LenientCoder(Coder):
 
 def lenient(bucket: Bucket[Any]) -> Bucket[Any]:
     """Make a bucket decode with `LenientCoder`, and return it."""
-    bucket._coder = LenientCoder(bucket._coder.name)
+    bucket._calls.coder = LenientCoder(cast(Coder, bucket._calls.coder).name)
     return bucket
 
 
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
-    __slots__ = ("_bucket", "_core", "_levels", "_options")
+    __slots__ = ("_calls", "_core", "_params", "_write")
 
     def __init__(
         self, client: Bucket[Any], w: Level | None = None, durable: bool | None = None
     ) -> None:
-        self._bucket = client
+        self._calls = client._calls
         self._core = client._core
-        self._options = client._options
-        self._levels = client._put_tail(w, None, None, durable)
+        self._write = WriteOptions(w=w, durable=durable)
+        self._params = self._calls.put_params(self._write)
 
     # --- all keys -----------------------------------------------------------------------------
 
@@ -104,7 +108,7 @@ class Raw:
 
         With r=1, the scan is partial: it skips replicas that are down.
         """
-        return self._bucket._walk_from(match, after, r, partial=r in (1, "one"))
+        return self._calls.scan_full_keys(match, after, r, partial=r in (1, "one"))
 
     def fetch(self, walk: Walk) -> list[Found]:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
@@ -123,7 +127,7 @@ class Raw:
 
     def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[Held]:
         """Read a key. `weight_bytes` is the caller's memory, counted towards the batch's limit."""
-        op = self._bucket._get_op(full, self._until(), r, None, None)
+        op = self._calls.get_op(full, self._calls.deadline_ms(), ReadOptions(r))
         op.size += weight_bytes
         yield op
         return Held.of(answered(op))
@@ -143,21 +147,14 @@ class Raw:
         `expires_ms` is a Unix time that replaces `ttl_ms`. With the flag IF_SAME, the result is a
         `Conflict` if the key has versions beyond `context`.
         """
-        w, pw, usual, _ = self._levels
-        flags |= usual | (m.PLAIN if plain else 0)
-        tail: tuple[object, ...] = (w, pw, flags, ttl_ms, payload)
+        flags |= self._params.flags | (m.PLAIN if plain else 0)
         if expires_ms:
-            tail = (w, pw, flags, max(1, expires_ms - self.wall_ms()), payload, expires_ms)
-        mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
-        op = Op(
-            m.Put,
-            full,
-            self._until(),
-            tail,
-            mode=mode,
-            context=context or b"",
-            tries=self._options.tries,
+            ttl_ms = max(1, expires_ms - self.wall_ms())
+        params = replace(
+            self._params, flags=flags, ttl_ms=ttl_ms, payload=payload, expires_ms=expires_ms
         )
+        mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
+        op = self._calls.put_op(full, self._calls.deadline_ms(), params, context or b"", mode)
         yield op
         answer: m.WithValues = answered(op)
         return answer
@@ -169,32 +166,35 @@ class Raw:
 
     def entry(self, key: Any) -> tuple[Entry[Any], list[Stored]]:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
-        bucket, began = self._bucket, moment()
-        op = self._core.one(bucket._get_op(bucket._full(key), self._until(), None, None, None))
-        return bucket._entry(key, op.key, began, op), Held.of(answered(op)).values
+        calls, began = self._calls, moment()
+        op = self._core.one(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
+        return operations.entry_of(calls, key, began, op), Held.of(answered(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""
-        full = self._bucket._full(key)
+        full = self._calls.full_key(key)
         answer = self.run(
             self.put(full, value.payload, context, 0, False, value.expires_ms, m.NO_TTL)
         )
         assert isinstance(answer, m.PutOk), "only IF_SAME can cause a conflict"
-        siblings = self._bucket._decode_all(key, answer.values)
+        siblings = self._calls.decode_all(key, answer.values)
         written = None if siblings else Context(answer.context)
         return Written(written, siblings, answer.acked, dict(answer.stand_ins))
 
     def resolve(self, key: Any, value: Any, context: Context) -> Written:
         """Replace the versions in `context` with a new value, and keep their expiry."""
-        return self.run(self._bucket._put_keeping_expiry(key, value, context, None, self._levels))
+        return self.run(
+            operations.put_keeping_expiry(self._calls, key, value, context, self._write)
+        )
 
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""
-        return self._bucket._wall_ms()
+        return self._calls.clock.wall_ms()
 
     def properties(self) -> dict[bytes, reports.Bucket]:
         """Return the properties of every bucket that has any."""
-        answer = answered(self._core.one(Op(m.Status, b"", self._until(), ("buckets",))))
+        op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
+        answer = answered(self._core.one(op))
         return {bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(answer.body)["buckets"]}
 
     def newest(self) -> frozenset[bytes]:
@@ -205,11 +205,8 @@ class Raw:
 
     def tag(self) -> str:
         """Return the ring's unique id, which does not depend on its name."""
-        answered(self._core.one(Op(m.Ring, b"", self._until(), (0,))))
+        answered(self._core.one(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
         return self._core.engine.tag.hex()
-
-    def _until(self) -> int:
-        return self._bucket._until(None)
 
     # --- many ---------------------------------------------------------------------------------
 
@@ -219,4 +216,4 @@ class Raw:
         ended: Callable[[Any, Any, Exception | None], None],
     ) -> None:
         """Run flows concurrently, starting each when the batch has capacity."""
-        self._core.run_batch(stream(flows, ended, self._options))
+        self._core.run_batch(stream(flows, ended, self._calls.options))

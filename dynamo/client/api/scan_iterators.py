@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
+from dynamo.client.calls.operations import scanned_entry
 from dynamo.client.calls.results import Entry
 from dynamo.client.calls.scan import Walk
+from dynamo.client.calls.view import View
 from dynamo.client.errors import WrongType
 from dynamo.client.protocol.binding import Binding
-
-if TYPE_CHECKING:
-    from dynamo.client.calls.operations import Operations
 
 T = TypeVar("T")
 
@@ -21,7 +20,7 @@ class _Scan(Generic[T]):
 
     __slots__ = ("_binding", "_bucket", "_over", "_walk")
 
-    def __init__(self, bucket: Operations[T], walk: Walk) -> None:
+    def __init__(self, bucket: View[T], walk: Walk) -> None:
         self._bucket = bucket
         self._walk = walk
         self._binding = Binding("scan")
@@ -78,7 +77,7 @@ class Scan(_Scan[T]):
             self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
             found = self._walk.take()
         self._binding.check(self._bucket._core)
-        return self._bucket._found(found)
+        return scanned_entry(self._bucket._calls, found)
 
     def close(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""
@@ -112,7 +111,7 @@ class AsyncScan(_Scan[T]):
             await self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
             found = self._walk.take()
         self._binding.check(self._bucket._core)
-        return self._bucket._found(found)
+        return scanned_entry(self._bucket._calls, found)
 
     async def aclose(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""

@@ -13,15 +13,15 @@ from typing import Any, Protocol, TypeVar, cast
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
 from dynamo.client.api.blocking import Bucket, Client
 from dynamo.client.calls.batch import BatchFlow, Flow
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.call_context import checked_merge
 from dynamo.client.calls.results import Results
-from dynamo.client.calls.view import checked_merge
+from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import Clock
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed
 from dynamo.client.merge import Merge
-from dynamo.client.options import Options, Seconds, seconds_ms
+from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
@@ -65,6 +65,18 @@ class Waiting(Driver, Protocol):
         """Let virtual time pass until `ready()`."""
 
 
+class VirtualCallClock:
+    """The `CallClock` of a driver."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._clock = driver.clock
+        self.until_ms = driver.clock.until_ms
+        self.wall_ms = driver.wall_ms
+
+    def now_ms(self) -> int:
+        return self._clock.now_ms
+
+
 class Core:
     """The virtual-time counterpart of `thread_driver.BlockingDriver`, shared by all views of a
     client.
@@ -73,7 +85,7 @@ class Core:
     def __init__(self, driver: Waiting) -> None:
         self.callers = Callers()
         self.closed = False
-        self.clock = driver.clock
+        self.clock = VirtualCallClock(driver)
         self.driver = driver
         self.figures = driver.figures
         self.engine = driver.engine
@@ -135,26 +147,7 @@ class Core:
             self.driver.close()
 
 
-class _Timed(Operations[T]):
-    """A bucket whose deadlines and expiry times use the virtual clock."""
-
-    __slots__ = ()
-
-    def _until(self, timeout: Seconds | None) -> int:
-        ms = self._options.timeout_ms if timeout is None else seconds_ms("timeout", timeout)
-        until_ms: int = self._core.clock.until_ms(ms)
-        return until_ms
-
-    def _now(self) -> int:
-        now_ms: int = self._core.clock.now_ms
-        return now_ms
-
-    def _wall_ms(self) -> int:
-        wall_ms: int = self._core.driver.wall_ms()
-        return wall_ms
-
-
-class VirtualBucket(_Timed[T], Bucket[T]):
+class VirtualBucket(Bucket[T]):
     """`dynamo.Bucket` under virtual time."""
 
     __slots__ = ()
@@ -170,7 +163,7 @@ class VirtualClient(VirtualBucket[Any], Client):
 
     def __init__(self, driver: Waiting, options: Options, merge: Any, codec: Any) -> None:
         coder, chosen = _ways(options, merge, codec)
-        Operations.__init__(self, Core(driver), options, coder, chosen, options.bucket)
+        View.__init__(self, Core(driver), options, coder, chosen, options.bucket)
         if options.wait_ms:
             self.ping(options.wait_ms / 1000)
 
@@ -195,7 +188,7 @@ class AsyncCore:
     def __init__(self, driver: AsyncWaiting) -> None:
         self.callers = Callers()
         self.closed = False
-        self.clock = driver.clock
+        self.clock = VirtualCallClock(driver)
         self.driver = driver
         self.figures = driver.figures
         self.engine = driver.engine
@@ -265,7 +258,7 @@ class AsyncCore:
             self.driver.close()
 
 
-class VirtualAsyncBucket(_Timed[T], AsyncBucket[T]):
+class VirtualAsyncBucket(AsyncBucket[T]):
     """`dynamo.AsyncBucket` under virtual time."""
 
     __slots__ = ()
@@ -281,4 +274,4 @@ class VirtualAsyncClient(VirtualAsyncBucket[Any], AsyncClient):
 
     def __init__(self, driver: AsyncWaiting, options: Options, merge: Any, codec: Any) -> None:
         coder, chosen = _ways(options, merge, codec)
-        Operations.__init__(self, AsyncCore(driver), options, coder, chosen, options.bucket)
+        View.__init__(self, AsyncCore(driver), options, coder, chosen, options.bucket)

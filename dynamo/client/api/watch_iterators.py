@@ -8,8 +8,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
 
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.operations import scanned_entry
 from dynamo.client.calls.results import Entry
-from dynamo.client.calls.view import Key
+from dynamo.client.calls.view import Key, View
 from dynamo.client.errors import ClientClosed, ConfigurationError, DeadlineExceeded, WrongType
 from dynamo.client.options import Level, Seconds, as_seconds, level, seconds_ms
 from dynamo.client.protocol.binding import Binding
@@ -17,7 +19,6 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.waits import BUSY_REQUESTS
 
 if TYPE_CHECKING:
-    from dynamo.client.calls.operations import Operations
     from dynamo.client.watching.watcher import Steps
 
 T = TypeVar("T")
@@ -30,8 +31,8 @@ def _duration_ms(name: str, value: Seconds) -> int:
     return 0 if as_seconds(value) == 0 else seconds_ms(name, value)
 
 
-def _is_busy(bucket: Operations[Any]) -> bool:
-    engine = bucket._core.engine  # a fake client has none
+def _is_busy(calls: CallContext) -> bool:
+    engine = calls.driver.engine  # a fake client has none
     return engine is not None and engine.in_flight >= BUSY_REQUESTS
 
 
@@ -42,7 +43,7 @@ class _Watch(Generic[T]):
 
     def __init__(
         self,
-        bucket: Operations[T],
+        bucket: View[T],
         key: Key | None,
         after: Entry[Any] | str | None,
         r: Level | None,
@@ -51,7 +52,8 @@ class _Watch(Generic[T]):
     ) -> None:
         from dynamo.client.watching.watcher import Watcher  # most programs never need it
 
-        if key is None and not bucket._group:
+        calls = bucket._calls
+        if key is None and not calls.group_prefix:
             raise WrongType(
                 "watch() needs a key or a group: a whole bucket cannot be watched",
                 hint="Use watch(key) or group(name).watch()",
@@ -72,8 +74,8 @@ class _Watch(Generic[T]):
         self._after = after.etag if isinstance(after, Entry) else after
         self._busy = threading.Lock()
         self._thread = 0  # the last one that waited
-        topic = bucket._group if key is None else bucket._full(key)
-        self._watcher = Watcher(bucket, topic, r, retry_ms, partial(_is_busy, bucket))
+        topic = calls.group_prefix if key is None else calls.full_key(key)
+        self._watcher = Watcher(calls, topic, r, retry_ms, partial(_is_busy, calls))
         self._watcher.from_now = from_now
 
     def __repr__(self) -> str:
@@ -104,26 +106,26 @@ class _Watch(Generic[T]):
 
     def _start_steps(self) -> Iterator[Steps]:
         """Yield the flows that read the state from which a `from_now` watch reports changes."""
-        bucket, watcher = self._bucket, self._watcher
+        calls, watcher = self._bucket._calls, self._watcher
         while watcher.from_now and not (watcher.initial_complete or watcher.closed):
-            if bucket._until(_YEAR_S) <= bucket._now():
+            if calls.deadline_ms(_YEAR_S) <= calls.clock.now_ms():
                 raise DeadlineExceeded("the deadline passed before the watch started", op="watch")
-            yield self._binding.apply(watcher.fetch(bucket._now()))
+            yield self._binding.apply(watcher.fetch(calls.clock.now_ms()))
 
     def _steps(self, timeout: Seconds | None) -> Iterator[Steps | Entry[T]]:
         """Yield the flows to run, and then the next entry unless there is none in time."""
-        bucket, watcher = self._bucket, self._watcher
-        now_ms, block_ms = bucket._now(), bucket._until(_YEAR_S)
+        calls, watcher = self._bucket._calls, self._watcher
+        now_ms, block_ms = calls.clock.now_ms(), calls.deadline_ms(_YEAR_S)
         until_ms = None if timeout is None else now_ms + _duration_ms("timeout", timeout)
         limited = block_ms < min(until_ms or block_ms + 1, now_ms + 1000 * _YEAR_S)
         while not watcher.closed:
-            self._binding.check(bucket._core)
+            self._binding.check(calls.driver)
             if not watcher.ready:
                 yield self._binding.apply(watcher.fetch(block_ms if limited else until_ms))
             if watcher.closed or not watcher.ready:
                 break
             after, self._after = self._after, None
-            entry = bucket._found(watcher.ready.popleft())
+            entry = scanned_entry(calls, watcher.ready.popleft())
             if after is None or entry.etag != after:
                 yield entry
         if limited and not watcher.closed:

@@ -12,11 +12,12 @@ import msgspec
 
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.node_requests import status_request
-from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import seconds_ms
 from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.params import ChangeParams, RingParams, StatusParams
 from dynamo.core.base import messages as m
 
 ROUND_MS = 100  # timeout per node; a node that is down gets the change when it returns
@@ -38,14 +39,14 @@ class Properties(NamedTuple):
     ttl: float | None = None
 
 
-def read(view: View[Any]) -> Flow[Properties]:
+def read(calls: CallContext) -> Flow[Properties]:
     """Read the bucket's properties from one node."""
-    op = Op(m.Status, b"", view._until(None), ("buckets",), tries=view._options.tries)
+    op = Op(m.Status, b"", calls.deadline_ms(), StatusParams("buckets"), tries=calls.options.tries)
     yield op
-    return _properties(_held(view, answered(op).body))
+    return _properties(_held(calls, answered(op).body))
 
 
-def change(view: View[Any], wanted: dict[str, Any]) -> Flow[Properties]:
+def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
     """Set properties; None restores a default. Raises ConfigurationError if one is invalid."""
     for name in wanted:
         if name not in Properties._fields:
@@ -56,37 +57,37 @@ def change(view: View[Any], wanted: dict[str, Any]) -> Flow[Properties]:
         ttl = wanted["ttl"]
         wanted = {**wanted, "ttl_ms": None if ttl is None else seconds_ms("ttl", ttl)}
         del wanted["ttl"]
-    until = view._until(None)
-    body = msgspec.json.encode({"bucket": view._prefix[1:].hex(), "set": wanted})
-    op = Op(m.Change, b"", until, ("bucket", body), tries=view._options.tries)
+    until = calls.deadline_ms()
+    body = msgspec.json.encode({"bucket": calls.prefix[1:].hex(), "set": wanted})
+    op = Op(m.Change, b"", until, ChangeParams("bucket", body), tries=calls.options.tries)
     yield op
     answer: m.Changed = answered(op)
     told = msgspec.json.decode(answer.body)
     if not answer.done:
-        raise ConfigurationError(f"bucket {view.name!r}: {told['error']}")
-    yield from _known(view, _properties(told), op.ended_ms, until)
+        raise ConfigurationError(f"bucket {calls.bucket!r}: {told['error']}")
+    yield from _known(calls, _properties(told), op.ended_ms, until)
     return _properties(told)
 
 
-def _known(view: View[Any], made: Properties, now_ms: int, until: int) -> Flow[None]:
+def _known(calls: CallContext, made: Properties, now_ms: int, until: int) -> Flow[None]:
     """Wait until every reachable member has the new properties."""
-    ring = Op(m.Ring, b"", until, (0,))
+    ring = Op(m.Ring, b"", until, RingParams())
     yield ring
     for name, *_ in ring.answer.members if ring.answer is not None else ():
         while now_ms < until:
             op = status_request(name, "buckets", min(until, now_ms + ROUND_MS))
             yield op
             now_ms = op.ended_ms
-            if op.answer is None or _properties(_held(view, op.answer.body)) == made:
+            if op.answer is None or _properties(_held(calls, op.answer.body)) == made:
                 break
-            pause = Op(PAUSE, b"", now_ms + PAUSE_MS, ())
+            pause = Op(PAUSE, b"", now_ms + PAUSE_MS)
             yield pause
             now_ms = pause.ended_ms
 
 
-def _held(view: View[Any], answer: bytes) -> dict[str, Any]:
+def _held(calls: CallContext, answer: bytes) -> dict[str, Any]:
     """Find the bucket in a node's response. Returns {} if it has no properties."""
-    name = view._prefix[1:].hex()
+    name = calls.prefix[1:].hex()
     found = msgspec.json.decode(answer).get("buckets", ())
     return next((held for held in found if held["bucket"] == name), {})
 

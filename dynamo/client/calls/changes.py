@@ -1,6 +1,6 @@
 """CRDT operations: the methods that users call, and the flows that execute them.
 
-Each type has one class of operations. A handle (see `typed`) sends each change immediately, while a
+Each type has one class of operations. A handle (see `crdts`) sends each change immediately, while a
 map's `with` block collects its changes into one write.
 
 Increments and additions need no read. A removal reads first and names the additions that it saw, so
@@ -16,13 +16,12 @@ import msgspec
 
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.call_context import CallContext, WriteOptions
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context_cache import moment
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
-from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import convergent as cv
 from dynamo.core.values import packed
@@ -193,36 +192,38 @@ def said(payload: bytes) -> list[str]:
 
 
 def update(
-    view: Operations[Any], key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
+    calls: Any, key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
 ) -> Flow[None]:
     """Send changes to a node, which applies them atomically."""
     if not changes:
         return
-    full, until, context = view._full(key), view._until(None), b""
+    calls = getattr(calls, "_calls", calls)
+    full, until, context = calls.full_key(key), calls.deadline_ms(), b""
     if any(verb == cv.REMOVE for _, verb, *_ in changes):
-        stored, context = yield from _read(view, key, full, until, kind)
+        stored, context = yield from _read(calls, key, full, until, kind)
         removes = _Removes(packed.decode(stored), len(changes))
         changes = [named for change in changes for named in removes.named(change)]
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
             return  # none of the elements to remove is present
     payload = msgspec.msgpack.encode([kind, changes])
-    tail = (*view._put_tail(None, None, None, None, ttl, m.UPDATE), payload)
-    op = Op(m.Put, full, until, tail, context=context, tries=view._options.tries)
+    op = calls.put_op(
+        full, until, calls.put_params(WriteOptions(ttl=ttl), payload, m.UPDATE), context
+    )
     # A node that is still applying a large batch looks unresponsive. Sending the batch to the
     # other replicas would keep all of them busy at once.
-    outlasts_try = len(changes) // CHANGES_PER_MS > view._options.timeout_ms // view._options.tries
+    outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries
     op.once = outlasts_try or not cv.repeatable(changes)
     yield op
-    view._memory().updated(full, answered(op).context)
+    calls.context_cache().updated(full, answered(op).context)
 
 
-def value(view: Operations[Any], key: Key, kind: int) -> Flow[Any]:
+def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
-    full = view._full(key)
-    memory, began = view._memory(), moment()
-    stored, context = yield from _read(view, key, full, view._until(None), kind)
+    full = calls.full_key(key)
+    memory, began = calls.context_cache(), moment()
+    stored, context = yield from _read(calls, key, full, calls.deadline_ms(), kind)
     found = _shown(key, cv.decode(stored))
-    memory.read(full, began, context, view._now())
+    memory.read(full, began, context, calls.clock.now_ms())
     return found
 
 
@@ -238,12 +239,12 @@ def _shown(key: Key, state: cv.State) -> Any:
 
 
 def _read(
-    view: Operations[Any], key: Key, full: bytes, until: int, kind: int
+    calls: CallContext, key: Key, full: bytes, until: int, kind: int
 ) -> Flow[tuple[bytes, bytes]]:
     """The stored payload of a key that must have this type, and its context."""
-    op = view._get_op(full, until, None, None, None)
+    op = calls.get_op(full, until)
     yield op
-    op = yield from view._fresh(full, op)
+    op = yield from calls.fresh(full, op)
     answer: m.GetOk = answered(op)
     payload = packed.encode(packed.empty(kind))
     for _, payload, *_ in answer.values:
@@ -293,10 +294,10 @@ class _Removes:
         return [part for dot in self._tree.leaves.expand(cv.FLAG, leaf) for part in dot]
 
 
-def check_codec(view: Operations[Any]) -> None:
+def check_codec(calls: CallContext) -> None:
     """Reject buckets with a custom codec, which CRDTs would bypass even if it encrypts."""
-    if view._coder.is_custom:
+    if isinstance(calls.coder, Coder) and calls.coder.is_custom:
         raise ConfigurationError(
-            f"CRDTs are written with codec 'auto', but bucket {view.name!r} uses "
-            f"{view._coder.name!r}: use another bucket"
+            f"CRDTs are written with codec 'auto', but bucket {calls.bucket!r} uses "
+            f"{calls.coder.name!r}: use another bucket"
         )

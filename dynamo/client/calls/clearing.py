@@ -11,9 +11,12 @@ from __future__ import annotations
 from collections.abc import Generator
 from itertools import islice
 
+from msgspec.structs import replace
+
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
-from dynamo.client.calls.conditional import Scope, Target, overtaken, own_context, put_if_same
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
 from dynamo.client.calls.scan import Found
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
@@ -25,25 +28,25 @@ ATTEMPTS = 4  # per key
 
 
 def delete_all(
-    view: Scope, prefix: Key, rate: float | None, progress: Progress | None
+    calls: CallContext, prefix: Key, rate: float | None, progress: Progress | None
 ) -> Generator[list[Op], list[Op], int]:
     """Delete the keys that start with `prefix`, and return how many were deleted."""
     if rate is not None and (type(rate) not in (int, float) or not rate > 0):
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
     if progress is not None and not callable(progress):
         raise ConfigurationError(f"progress must be a function, not {progress!r}")
-    walk = view._walk(prefix, None, None, False)
+    walk = calls.scan(prefix)
     size = GROUP_KEYS if rate is None else int(max(1, min(GROUP_KEYS, rate / 10)))
     deleted = next_ms = 0
     try:
         while not walk.complete:
             yield from walk.fetch()
             while group := list(islice(iter(walk.take, None), size)):
-                yield from _pause(view, next_ms)
+                yield from _pause(calls, next_ms)
                 if rate is not None:
-                    next_ms = view._now() + round(1000 * len(group) / rate)
-                flows = ((found.full, delete_scanned(view, found)) for found in group)
-                results = yield from batch(flows, False, view._options)
+                    next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
+                flows = ((found.full, delete_scanned(calls, found)) for found in group)
+                results = yield from batch(flows, False, calls.options)
                 deleted += sum(results.found.values())
                 if progress is not None:
                     progress(deleted)
@@ -58,39 +61,37 @@ def delete_all(
     return deleted
 
 
-def _pause(view: Scope, until_ms: int) -> Generator[list[Op], list[Op], None]:
-    wait_ms = until_ms - view._now()
+def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op], None]:
+    wait_ms = until_ms - calls.clock.now_ms()
     if wait_ms > 0:
-        pause = Op(PAUSE, b"", view._until(wait_ms / 1000), ())
+        pause = Op(PAUSE, b"", calls.deadline_ms(wait_ms / 1000))
         yield [pause]
         while not pause.done:
             yield []
 
 
-def delete_scanned(view: Scope, scanned: Found) -> Flow[bool]:
+def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
     """Delete the scanned versions of a key. Returns False if another write got there first."""
     full, found = scanned.full, scanned.answer
-    w, pw, flags, _ = view._put_tail(None, None, None, None)
-    tail = w, pw, flags | m.DELETE, 0
     stamp_ms = max((value[m.VALUE_STAMP_MS] for value in found.values), default=0)
+    params = replace(calls.put_params(flags=m.DELETE), stamp_ms=stamp_ms)
     maybe_applied = False
     for _ in range(ATTEMPTS):
-        target = Target(full, tail, view._until(None), stamp_ms)
+        target = Target(full, params, calls.deadline_ms())
         old = [value in scanned.answer.values for value in found.values]
         if not any(old):
             return maybe_applied and not found.values
         if all(old):
-            op = yield from put_if_same(view, target, b"", found.context, None)
+            op = yield from put_if_same(calls, target, b"", found.context, None)
         else:  # a new sibling has appeared, which the scan's context does not cover
-            context, tries = scanned.answer.context, view._options.tries
-            op = Op(m.Put, full, target.until, target.fields(b""), context=context, tries=tries)
+            op = calls.put_op(full, target.until, params, scanned.answer.context)
             yield op
         if isinstance(op.answer, m.PutOk):
-            view._memory().wrote(full, own_context(op))
+            calls.context_cache().wrote(full, own_context(op))
             return not op.answer.values
         maybe_applied |= op.maybe_applied
         if op.error is None:
-            op = view._get_op(full, view._until(None), None, None, None)
+            op = calls.get_op(full, calls.deadline_ms())
             yield op
             found = op.answer or found
         if op.error is not None and not getattr(op.error, "retryable", False):

@@ -14,14 +14,16 @@ Two coordinators can each accept a write during a failure. Both values are then 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
+
+from msgspec import structs
 
 from dynamo.client.calls import writing
 from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow, Key
+from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.overwrite import again, is_last
 from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
-from dynamo.client.calls.scan import Walk
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import (
     BadContext,
@@ -31,68 +33,51 @@ from dynamo.client.errors import (
     PreconditionFailed,
     WrongType,
 )
-from dynamo.client.options import Level, Seconds
+from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
-from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.outcomes import OLD_READ, shown_key
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
 Match = Entry[Any] | str  # an entry, or its `etag`
 # Given the result of a read, returns the payload to write, or None to write nothing.
 Decide = Callable[[m.GetOk], bytes | None]
 
+REAPPLY = "Read the key again and reapply your change"
 UNKNOWN = "Read the key to see if the write was applied: if it was, a retry can fail its condition"
 
 
-class Scope(writing.Writer, Protocol):
-    """The bucket that a call is made on: an `Operations`, or a simulated one."""
-
-    def _wall_ms(self) -> int: ...
-    def _walk(self, prefix: Key, after: str | None, r: Level | None, partial: bool) -> Walk: ...
-
-
 class Target(NamedTuple):
-    """The key, write options and deadline of a conditional write."""
+    """The key, parameters and deadline of a conditional write."""
 
     full: bytes
-    tail: writing.Tail
+    params: PutParams
     until: int
-    stamp_ms: int = 0  # see `Put.stamp_ms`
-
-    def fields(self, payload: bytes, more_flags: int = 0) -> tuple[Any, ...]:
-        """Return the `Op.tail` of a put."""
-        w, pw, flags, ttl_ms = self.tail
-        usual = w, pw, flags | more_flags, ttl_ms, payload
-        return (*usual, 0, self.stamp_ms) if self.stamp_ms else usual
 
 
-def add(
-    view: Scope,
-    key: Key,
-    value: Any,
-    ttl: Seconds | None,
-    w: Level | None,
-    timeout: Seconds | None,
-) -> Flow[bool]:
+def add(calls: CallContext, key: Key, value: Any, options: WriteOptions) -> Flow[bool]:
     """Store a value if the key has none."""
-    payload, memory = view._coder.encode(key, value), view._memory()
-    target = Target(view._full(key), view._put_tail(w, None, None, None, ttl), view._until(timeout))
-    op = yield from _write_if(view, target, lambda found: None if found.values else payload)
+    payload, memory = calls.coder.encode(key, value), calls.context_cache()
+    target = Target(
+        calls.full_key(key), calls.put_params(options), calls.deadline_ms(options.timeout)
+    )
+    op = yield from _write_if(calls, target, lambda found: None if found.values else payload)
     if op is not None:
-        writing.written(view, key, op.key, op, answered(op), memory, False)
+        writing.written(calls, key, op.key, op, answered(op), memory, False)
     return op is not None
 
 
 def replace(
-    view: Scope,
+    calls: CallContext,
     key: Key,
-    payload: bytes,
     match: Match,
     context: Context | Auto | None,
-    tail: writing.Tail,
+    params: PutParams,
     timeout: Seconds | None,
 ) -> Flow[Written]:
     """Put or delete if the key is still at the version that `match` identifies."""
-    target, memory = Target(view._full(key), tail, view._until(timeout)), view._memory()
+    target = Target(calls.full_key(key), params, calls.deadline_ms(timeout))
+    payload, memory = params.payload, calls.context_cache()
     verb = "put" if payload else "delete"
     if context is not AUTO:
         raise ConfigurationError("if_match= cannot be combined with context=")
@@ -100,57 +85,56 @@ def replace(
         raise WrongType(
             f"if_match must be an Entry from read() or its .etag, not {type(match).__name__}"
         )
-    if isinstance(match, Entry) and view._full(match.key) != target.full:
+    if isinstance(match, Entry) and calls.full_key(match.key) != target.full:
         raise BadContext(f"if_match is an entry for {match.key!r}, not {key!r}", op=verb, key=key)
     etag = match if isinstance(match, str) else match.etag
-    op = yield from _write_if(view, target, lambda got: payload if _matches(got, etag) else None)
+    op = yield from _write_if(calls, target, lambda got: payload if _matches(got, etag) else None)
     if op is None:
         raise PreconditionFailed(
             f"{key!r} has been written, been deleted or expired since it was read; "
             "nothing was changed",
             op=verb,
             key=key,
-            hint="Read the key again and reapply your change",
+            hint=OLD_READ if calls.has_switched_ring() else REAPPLY,
         )
-    return writing.written(view, key, op.key, op, answered(op), memory)
+    return writing.written(calls, key, op.key, op, answered(op), memory)
 
 
 def _matches(found: m.GetOk, etag: str) -> bool:
     return etag == etag_of(found.context, [stamp_ms / 1000 for stamp_ms, *_ in found.values])
 
 
-def touch(
-    view: Scope, key: Key, ttl: Seconds | None, w: Level | None, timeout: Seconds | None
-) -> Flow[bool]:
+def touch(calls: CallContext, key: Key, options: WriteOptions) -> Flow[bool]:
     """Write the current value again with a new expiry. A single value is not decoded."""
-    level, pw, flags, ttl_ms = view._put_tail(w, None, None, None, ttl)
-    tail = level, pw, flags if ttl_ms else flags | m.NO_TTL, ttl_ms
-    target, memory = Target(view._full(key), tail, view._until(timeout)), view._memory()
+    params = calls.put_params(options, flags=m.NO_TTL if options.ttl is None else 0)
+    target = Target(calls.full_key(key), params, calls.deadline_ms(options.timeout))
+    memory = calls.context_cache()
 
     def current(found: m.GetOk) -> bytes | None:
         values = found.values
         if len(values) < 2:
             return next((payload for _, payload, *_ in values), None)
-        merged = view._one(key, values, found.context, view._merge_of(None), None, False)
-        return bytes(view._coder.encode(key, merged))
+        merge = calls.merge_function()
+        merged = writing.single_value(calls, key, values, found.context, merge, None, False)
+        return bytes(calls.coder.encode(key, merged))
 
-    op = yield from _write_if(view, target, current)
+    op = yield from _write_if(calls, target, current)
     if op is None:
         return False
     # The caller's next put may replace the new version only if it had seen the previous one.
-    seen, own = memory.get(op.key, view._now()), own_context(op)
+    seen, own = memory.get(op.key, calls.clock.now_ms()), own_context(op)
     if seen is not None and seen.context == op.context:
         memory.put(op.key, own, op.ended_ms, False, len(op.answer.values))
     else:
         memory.wrote(op.key, own)
-    if not ttl_ms:
-        yield from _check_no_expiry(view, key, target, own)
+    if not params.ttl_ms:
+        yield from _check_no_expiry(calls, key, target, own)
     return True
 
 
-def _check_no_expiry(view: Scope, key: Key, target: Target, written: bytes) -> Flow[None]:
+def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: bytes) -> Flow[None]:
     """Raise if a coordinator before 0.4.0 ignored NO_TTL. Its response does not show that."""
-    op = view._get_op(target.full, target.until, None, None, None)
+    op = calls.get_op(target.full, target.until)
     yield op
     found = op.answer
     if isinstance(found, m.GetOk) and found.context == written and expiry_of(found.values):
@@ -161,14 +145,12 @@ def _check_no_expiry(view: Scope, key: Key, target: Target, written: bytes) -> F
         )
 
 
-def time_left(
-    view: Scope, key: Key, r: Level | None, timeout: Seconds | None
-) -> Flow[float | None]:
+def time_left(calls: CallContext, key: Key, options: ReadOptions) -> Flow[float | None]:
     """Return the seconds until a key expires, or None if it never does."""
-    full = view._full(key)
-    op = view._get_op(full, view._until(timeout), r, None, None)
+    full = calls.full_key(key)
+    op = calls.get_op(full, calls.deadline_ms(options.timeout), options)
     yield op
-    op = yield from view._fresh(full, op)
+    op = yield from calls.fresh(full, op)
     if not answered(op).values:
         raise KeyMissing(f"{key!r} has no value", op="get", key=key)
     values = op.answer.values
@@ -176,7 +158,7 @@ def time_left(
     if expires_at is None:
         return None
     # The local clock may be wrong, so stay within the time to live that the value was given.
-    return max(0, min(round(expires_at * 1000) - view._wall_ms(), left_ms(values))) / 1000
+    return max(0, min(round(expires_at * 1000) - calls.clock.wall_ms(), left_ms(values))) / 1000
 
 
 def own_context(op: Op) -> bytes:
@@ -186,11 +168,11 @@ def own_context(op: Op) -> bytes:
 
 
 def put_if_same(
-    view: Scope, target: Target, payload: bytes, context: bytes, place: QueueTicket | None
+    calls: CallContext, target: Target, payload: bytes, context: bytes, place: QueueTicket | None
 ) -> Flow[Op]:
     """Write unless the coordinator holds a version beyond `context`; return the finished put."""
-    tail, tries = target.fields(payload, m.IF_SAME), view._options.tries
-    op = Op(m.Put, target.full, target.until, tail, mode=m.AUTO, context=context, tries=tries)
+    params = structs.replace(target.params.with_flags(m.IF_SAME), payload=payload)
+    op = calls.put_op(target.full, target.until, params, context, m.AUTO)
     op.place = place
     yield op
     if isinstance(op.answer, m.Conflict) and op.answer.context == context:
@@ -200,25 +182,25 @@ def put_if_same(
     return op
 
 
-def _write_if(view: Scope, target: Target, decide: Decide) -> Flow[Op | None]:
+def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | None]:
     """Return the acknowledged put, or None if `decide` declined and nothing was written."""
-    full, place, began_ms = target.full, QueueTicket(), view._now()
-    release = Op(PAUSE, full, 0, ())  # lets this client's next call on the key proceed
+    full, place, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
+    release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
     release.place = place
     out_of_time = False
     try:
         while True:
-            op = view._get_op(full, target.until, None, None, None)
+            op = calls.get_op(full, target.until)
             op.place = place
             yield op
-            found: m.GetOk = answered((yield from view._fresh(full, op)))
+            found: m.GetOk = answered((yield from calls.fresh(full, op)))
             payload = decide(found)
             if payload is None:
                 yield release
                 return None
             if out_of_time:
                 raise overtaken(full, False)
-            op = yield from put_if_same(view, target, payload, found.context, place)
+            op = yield from put_if_same(calls, target, payload, found.context, place)
             if _is_stored(op):
                 return op
             out_of_time = is_last(op, began_ms)

@@ -25,6 +25,7 @@ from typing import Any
 from dynamo.client.calls.node_requests import report_of, ring_request, status_request
 from dynamo.client.errors import AccessDenied, ClientClosed, NotConverged
 from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
 FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 20, 250
@@ -165,7 +166,7 @@ class Convergence:
 
     def wait(self) -> Rounds:
         """Poll in rounds. Raises NotConverged, or ConnectionFailed if no node responds."""
-        (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, (0,))])
+        (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, RingParams())])
         if first.answer is None:
             raise first.error
         began_ms = first.started_ms
@@ -188,7 +189,7 @@ class Convergence:
             if self._now_ms >= self._until_ms:
                 raise verdict.error((self._now_ms - began_ms) / 1000)
             end_ms = min(self._now_ms + pause_ms, self._until_ms)
-            yield from self._gather([Op(PAUSE, b"", end_ms, ())])
+            yield from self._gather([Op(PAUSE, b"", end_ms)])
             pause_ms = min(LONGEST_PAUSE_MS, pause_ms * 3 // 2)
 
     def _nudge(self, verdict: Verdict) -> Rounds:

@@ -17,6 +17,7 @@ from dynamo.client.calls.node_requests import report_of, status_request
 from dynamo.client.errors import ConfigurationError, StaleRead
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.params import GetParams, RingParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.convergent import both
@@ -49,24 +50,24 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         return Fresh(op)
     full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
-    as_asked, all_owners = op.tail, (m.ALL, m.ALL, 0)
-    tail, pause_ms = all_owners, PAUSE_MS_MIN
+    as_asked, all_owners = op.params, GetParams(m.ALL, m.ALL)
+    params, pause_ms = all_owners, PAUSE_MS_MIN
     round_trips_ms = 3 * (op.ended_ms - op.asked_ms)  # on a slow link, a share may be too short
     cause = "the nodes with the newer version are unreachable"
     while now_ms + pause_ms < until_ms:
         # A replica that is down may never respond.
         patience_ms = max(pause_ms, (until_ms - now_ms) // 4, round_trips_ms)
-        op = Op(m.Get, full, min(now_ms + patience_ms, until_ms), tail, tries=tries)
+        op = Op(m.Get, full, min(now_ms + patience_ms, until_ms), params, tries=tries)
         yield op
         if op.answer is not None:
             if not lacks(peek(op.answer.context)):
                 return Fresh(op)
             check = _PurgeCheck(lacks, op, patience_ms, max(check_until_ms, until_ms))
-            if (yield from check.run(ask_all=tail is all_owners)):
+            if (yield from check.run(ask_all=params is all_owners)):
                 return Fresh(check.read, purged=True)
             op, cause = check.last, check.obstacle or cause
-        tail = as_asked if tail is all_owners else all_owners
-        pause = Op(PAUSE, b"", op.ended_ms + pause_ms, ())
+        params = as_asked if params is all_owners else all_owners
+        pause = Op(PAUSE, b"", op.ended_ms + pause_ms)
         yield pause
         now_ms = pause.ended_ms
         pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
@@ -109,7 +110,7 @@ class _PurgeCheck:
         read = self.read
         if self._is_proven and not read.answer.values:
             return True  # even if the read preceded the purge, it shows nothing that is outdated
-        self.read = Op(m.Get, read.key, self._deadline_ms(), read.tail, tries=read.tries)
+        self.read = Op(m.Get, read.key, self._deadline_ms(), read.params, tries=read.tries)
         if (yield from self._send(self.read)) is None:
             return False
         still_missing = self._lacks(peek(self.read.answer.context))
@@ -131,7 +132,7 @@ class _PurgeCheck:
 
     def _ask_others(self, asked: list[str]) -> Flow[bool]:
         """Ask the remaining nodes, and return whether none of them has the missing versions."""
-        ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), (0,)))
+        ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), RingParams()))
         if ring is None:
             return False
         for name, *_ in ring.members:

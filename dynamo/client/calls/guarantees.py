@@ -29,9 +29,10 @@ from typing import Any
 import msgspec
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import SessionCache
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.causality.context import from_text, to_text
-from dynamo.client.causality.context_cache import ContextCache, moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import freed_in_children
 from dynamo.client.protocol.binding import Binding
@@ -86,7 +87,7 @@ class Session:
         return session
 
 
-class Floors(ContextCache):
+class Floors(SessionCache):
     """A session's contexts, and for each key the minimum version that a read must return."""
 
     __slots__ = ("binding", "floors")
@@ -134,6 +135,10 @@ class Floors(ContextCache):
     def lacks(self, key: bytes, versions: Versions) -> Versions:
         """Return what this session has seen and `versions` does not cover."""
         return uncovered(self.floors.get(key, {}), versions)
+
+    def fresh(self, full: bytes, op: Op) -> Flow[Op]:
+        """See `caught_up`."""
+        return caught_up(self, full, op)
 
     def forget(self, key: bytes) -> None:
         """Drop a key whose versions have been purged from every node."""

@@ -10,17 +10,19 @@ import msgspec
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.op import Op, Relayable
+from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 
 
 def ring_request(node: str, deadline_ms: int) -> Op:
     """Ask a node for its ring. A `via` node before 0.5.0 returns its own instead."""
-    return Relayable(m.Ring, b"", deadline_ms, (0, node), pin=node, tries=1)
+    return Relayable(m.Ring, b"", deadline_ms, RingParams(node=node), pin=node, tries=1)
 
 
 def status_request(node: str, query: str, deadline_ms: int, actors: Iterable[bytes] = ()) -> Op:
     """Ask a node for a report."""
-    return Relayable(m.Status, b"", deadline_ms, (query, node, list(actors)), pin=node, tries=1)
+    params = StatusParams(query, node, list(actors))
+    return Relayable(m.Status, b"", deadline_ms, params, pin=node, tries=1)
 
 
 def report_of(op: Op) -> dict[str, Any] | None:

@@ -24,9 +24,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
-from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
 # Takes siblings, their context, and whether the put may already have been stored. Returns their
@@ -60,12 +63,12 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
         context, values = op.answer.context, siblings_of(op.answer)
         is_known = context == op.context
         mode = m.CAUSAL if is_known or is_last(op, began_ms) else m.AUTO
-        payload: bytes | None = op.tail[TAIL_PAYLOAD]
+        payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
             payload = absorb(values, context, op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
             if payload is None and op.answer.identical:
-                payload = op.tail[TAIL_PAYLOAD]  # replace them like a single value
+                payload = op.params.payload  # replace them like a single value
         if payload is None:
             # Only nodes that support UNREAD can tell which of a row's values this may replace.
             op = again(op, context, mode, flags | m.UNREAD)
@@ -84,7 +87,7 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
 
 def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
     """Build the next round of the same put."""
-    following = _next(op, context, mode, (*op.tail[:TAIL_FLAGS], flags, *op.tail[TAIL_TTL_MS:]))
+    following = _next(op, context, mode, replace(op.params, flags=flags))
     following.put_id = op.put_id
     if op.maybe_applied:
         following.sent = op.sent  # makes the coordinator look for the put id first
@@ -93,12 +96,12 @@ def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
 
 def anew(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
     """Build the next round with a different value, and therefore a new put id."""
-    w, pw, flags, ttl_ms, _ = op.tail
-    return _next(op, context, mode, (w, pw, flags & ~(m.UNREAD | m.PLAIN), ttl_ms, payload))
+    flags = op.flags & ~(m.UNREAD | m.PLAIN)
+    return _next(op, context, mode, replace(op.params, flags=flags, payload=payload))
 
 
-def _next(op: Op, context: bytes, mode: int, tail: tuple[Any, ...]) -> Op:
-    following = Op(m.Put, op.key, op.deadline_ms, tail, mode=mode, context=context, tries=op.tries)
+def _next(op: Op, context: bytes, mode: int, params: PutParams) -> Op:
+    following = Op(m.Put, op.key, op.deadline_ms, params, mode, context, op.tries)
     following.place = op.place
     following.uncertain = op.maybe_applied
     return following

@@ -28,6 +28,7 @@ from dynamo.client.errors import (
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import refused
+from dynamo.client.protocol.params import GetParams, RangeParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
@@ -154,7 +155,8 @@ class RangeWalk:
 
     def _list(self) -> Fetch:
         span = replace(self._span, limit=self._wanted())
-        op = Op(m.Range, self._head, self._until(), (self._level, span), tries=self._options.tries)
+        params = RangeParams(self._level, span)
+        op = Op(m.Range, self._head, self._until(), params, tries=self._options.tries)
         yield [op]
         if isinstance(op.error, QuorumTimeout) and op.failure is None:
             yield from self._check_release(op)
@@ -174,7 +176,7 @@ class RangeWalk:
     def _check_release(self, unanswered: Op) -> Fetch:
         """Raise the reason if the nodes predate groups. They ignore RANGE, but reject a get."""
         until = unanswered.ended_ms + (unanswered.deadline_ms - unanswered.started_ms) // 8
-        probe = Op(m.Get, self._head + encoded(0), min(until, self._until()), (1, 0, 0))
+        probe = Op(m.Get, self._head + encoded(0), min(until, self._until()), GetParams(r=1))
         yield [probe]
         if isinstance(probe.error, ConfigurationError) and probe.failure is not None:
             raise refused(unanswered, *probe.failure, probe.ended_ms)

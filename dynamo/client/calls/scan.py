@@ -55,6 +55,7 @@ from dynamo.client.errors import (
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.params import RingParams, ScanParams
 from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
@@ -207,7 +208,7 @@ class Walk:
     # --- the ring -----------------------------------------------------------------------------
 
     def _learn(self) -> Fetch:
-        op = Op(m.Ring, b"", self._until(None), (0,))
+        op = Op(m.Ring, b"", self._until(None), RingParams())
         while not op.done:
             yield [op]
         if op.answer is None:
@@ -345,10 +346,10 @@ class Walk:
         assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
-        tail = (partition, self._ring.version, 0, self.match, start, rows)
-        if via := self._options.via:  # that node relays the request
-            return Op(m.Scan, b"", until_ms, (*tail, name, 1), tries=TRIES, pin=via)
-        return Op(m.Scan, b"", until_ms, (*tail, "", 1), tries=TRIES, pin=name)
+        via = self._options.via  # if set, that node relays the request
+        replica = name if via else ""
+        params = ScanParams(partition, self._ring.version, 0, self.match, start, rows, replica, 1)
+        return Op(m.Scan, b"", until_ms, params, tries=TRIES, pin=via or name)
 
     def _checked(self, keys: list[Any], partition: int) -> list[bytes]:
         found = []

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from typing import Any, TypeVar, cast
 
+from msgspec.structs import replace
+
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import CLIENT, TAIL_FLAGS, TAIL_TTL_MS, Op
+from dynamo.client.protocol.op import CLIENT, Op
 from dynamo.client.traces import Step as Step
 from dynamo.client.traces import Trace as Trace
 from dynamo.core.base import messages as m
@@ -59,7 +61,7 @@ class _Tale:
         self._ops.append(op)
         op.notes = self._notes
         if op.kind in (m.Put, m.Get):
-            op.tail = (*op.tail[:TAIL_FLAGS], op.flags | m.EXPLAIN, *op.tail[TAIL_TTL_MS:])
+            op.params = replace(op.params, flags=op.flags | m.EXPLAIN)
 
     def end(self, op: Op) -> None:
         """Log an operation's outcome, and remove the coordinator's report from its response."""

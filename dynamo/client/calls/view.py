@@ -6,27 +6,17 @@ the client.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from dynamo.client import merge as merges
-from dynamo.client.calls.converged import SHORTEST_MS, Convergence
-from dynamo.client.calls.ranges import encoded
-from dynamo.client.causality.context_cache import ContextCache
-from dynamo.client.deadlines import now_ms, until_ms
+from dynamo.client.calls import operations
+from dynamo.client.calls.call_context import CallContext, ValueCoder, WriteOptions, checked_merge
 from dynamo.client.encoding.codec import Codec, Coder
-from dynamo.client.errors import (
-    ConfigurationError,
-    KeyInvalid,
-    KeyTooLong,
-    WrongType,
-)
+from dynamo.client.errors import KeyInvalid, KeyTooLong, WrongType
 from dynamo.client.merge import Merge
-from dynamo.client.options import Options, Seconds, bucket_name, for_view, seconds_ms
+from dynamo.client.options import Options, bucket_name, bucket_prefix, for_view
 from dynamo.client.protocol.binding import BoundCore
 from dynamo.core.base import groups, sort_keys
-from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
@@ -37,26 +27,20 @@ Key = SortKey  # integers and datetimes only in a group
 
 
 class View(Generic[T]):
-    """One bucket of a client with its options. It validates and converts call arguments."""
+    """The base class of buckets. It holds the call context, and derives other views."""
 
-    __slots__ = ("_coder", "_core", "_group", "_merge", "_options", "_prefix", "_session", "name")
+    __slots__ = ("_calls", "_core", "name")
 
     def __init__(
-        self, core: Any, options: Options, coder: Coder, merge: Merge | None, name: str
+        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
         self._core = core
         core.callers.common.archive.set_budget(options.max_context_bytes)
-        self._session: ContextCache | None = None  # the session's cache, if there is one
-        self._options = options
-        self._coder = coder
-        self._merge = merge
+        self._calls = CallContext(core, core.clock, options, coder, merge, bucket_prefix(name))
         self.name = name
-        self._group = b""  # the group prefix, if this is a view of one group
-        raw = bucket_name("bucket", name).encode()
-        self._prefix = bytes([len(raw)]) + raw
 
     def __repr__(self) -> str:
-        name = sort_keys.text(groups.split(self._group).group)
+        name = sort_keys.text(groups.split(self._calls.group_prefix).group)
         group = f", group {name!r}" if name else ""
         return f"<{type(self).__name__} {self.name!r}{group}>"
 
@@ -71,15 +55,14 @@ class View(Generic[T]):
         return metrics
 
     def _with_options(self, options: Mapping[str, Any]) -> Any:
-        changed = for_view(self._options, options)
-        return self._derived(changed, self._coder, self._merge, self.name)
+        return self._derived(options=for_view(self._calls.options, options))
 
     def _with_session(self, session: Session) -> Any:
         from dynamo.client.calls.guarantees import Session  # imported lazily
 
         if not isinstance(session, Session):
             raise WrongType(f"with_session takes a dynamo.Session, not {type(session).__name__}")
-        view = self._derived(self._options, self._coder, self._merge, self.name)
+        view = self._derived()
         view._join(session)
         if session.memory.archive is None:
             session.memory.archive = self._core.callers.common.archive
@@ -87,116 +70,76 @@ class View(Generic[T]):
 
     def _join(self, session: Session) -> None:
         """Make all calls of this view part of a session."""
-        self._session = session.memory
-        self._core = BoundCore(self._core, session.memory.binding)
+        self._calls.session = session.memory
+        self._core = self._calls.driver = BoundCore(self._core, session.memory.binding)
 
-    def _derived(self, options: Options, coder: Coder, merge: Merge | None, name: str) -> Any:
-        view = self._view()(self._core, options, coder, merge, name)
-        view._session = self._session
-        view._group = self._group
+    def _derived(
+        self,
+        options: Options | None = None,
+        coder: ValueCoder | None = None,
+        merge: Merge | None = None,
+        name: str | None = None,
+    ) -> Any:
+        """Return a view like this one, except for the given settings."""
+        calls = self._calls
+        view = self._view()(
+            self._core,
+            options or calls.options,
+            coder or calls.coder,
+            calls.merge if merge is None else merge,
+            self.name if name is None else name,
+        )
+        view._calls.session = calls.session
+        view._calls.group_prefix = calls.group_prefix
         return view
 
     def _bucket(self, name: str, type_: Any, codec: str | Codec | None, merge: Merge | None) -> Any:
-        coder = Coder(codec if codec is not None else self._options.codec, type_)
-        chosen = merge if merge is not None else self._merge
-        view = self._derived(self._options, coder, checked_merge(chosen), name)
-        view._group = b""
+        coder = Coder(codec if codec is not None else self._calls.options.codec, type_)
+        view = self._derived(None, coder, checked_merge(merge), bucket_name("bucket", name))
+        view._calls.group_prefix = b""
         return view
 
     def _grouped(self, name: str | bytes) -> Any:
-        if self._group:
+        if self._calls.group_prefix:
             raise WrongType("groups cannot be nested: call group() on the bucket")
         if not isinstance(name, str | bytes):
             raise WrongType(f"group names must be str or bytes, not {type(name).__name__}")
         if not name:
             raise KeyInvalid("the group name must not be empty", key=name)
-        bucket, _, raw = groups.split(self._full(name))
+        bucket, _, raw = groups.split(self._calls.full_key(name))
         if len(raw) > groups.GROUP_BYTES_MAX:
             raise KeyTooLong(
                 f"the group name has {len(raw):,} bytes; the limit is {groups.GROUP_BYTES_MAX}",
                 key=name,
             )
-        view = self._derived(self._options, self._coder, self._merge, self.name)
-        view._group = groups.prefix(bucket, raw)
+        view = self._derived()
+        view._calls.group_prefix = groups.prefix(bucket, raw)
         return view
 
     def _view(self) -> Callable[..., Any]:
         raise AssertionError("implemented by each driver")
 
+    # --- for the gateway and the commands -----------------------------------------------------
+
+    _options = property(lambda self: self._calls.options)
+    _group = property(lambda self: self._calls.group_prefix)
+    _prefix = property(lambda self: self._calls.prefix)
+    _coder = property(lambda self: self._calls.coder, lambda s, x: setattr(s._calls, "coder", x))
+
     def _carry_out(self, flow: Any) -> Any:
-        """Run a flow with the driver, for ConflictError.resolve."""
-        raise AssertionError("implemented by each driver")
-
-    # --- read contexts ------------------------------------------------------------------------
-
-    def _memory(self) -> ContextCache:
-        """Return the current caller's context cache."""
-        if self._session is not None:
-            return self._session
-        memory: ContextCache = self._core.callers.memory()
-        return memory
-
-    def _now(self) -> int:
-        """Return the time on the clock that operations use, in milliseconds."""
-        return now_ms()
-
-    def _wall_ms(self) -> int:
-        """Return the Unix time in milliseconds, for comparison with expiry times."""
-        return time.time_ns() // 1_000_000
-
-    # --- checks -------------------------------------------------------------------------------
+        return self._core.run(flow)
 
     def _full(self, key: Key) -> bytes:
-        if self._group:
-            return self._group + encoded(key)
-        if type(key) is bytes:
-            raw = key
-        elif isinstance(key, str):
-            try:
-                raw = key.encode()
-            except UnicodeEncodeError:
-                raise KeyInvalid(f"the key {key!r} cannot be encoded as UTF-8", key=key) from None
-        elif isinstance(key, bytes):
-            raw = bytes(key)
-        else:
-            raise WrongType(f"keys must be str or bytes, not {type(key).__name__}: {key!r:.40}")
-        if not raw:
-            raise KeyInvalid("the key must not be empty", key=key)
-        return self._prefix + raw
+        return self._calls.full_key(key)
 
-    def _until(self, timeout: Seconds | None) -> int:
-        if timeout is None:
-            return until_ms(self._options.timeout_ms)
-        return until_ms(seconds_ms("timeout", timeout))
+    def _until(self, timeout: None) -> int:
+        return self._calls.deadline_ms()
 
-    def _flags(self, sloppy: bool | None, durable: bool | None = None) -> int:
-        options = self._options
-        if sloppy is None:
-            sloppy = options.sloppy
-        elif type(sloppy) is not bool:
-            raise ConfigurationError(f"sloppy must be True or False, not {sloppy!r}")
-        if durable is None:
-            durable = options.durable
-        elif type(durable) is not bool:
-            raise ConfigurationError(f"durable must be True or False, not {durable!r}")
-        return (m.SLOPPY if sloppy else 0) | (m.DURABLE if durable else 0)
+    def _has_switched(self) -> bool:
+        return self._calls.has_switched_ring()
 
-    def _merge_of(self, merge: Merge | None) -> Merge:
-        chosen = self._merge if merge is None else checked_merge(merge)
-        return chosen or merges.raise_
+    def _put_tail(self, *options: Any) -> Any:
+        return WriteOptions(*options)
 
-    def _converging(self, timeout: Seconds, bucket: str | None) -> Convergence:
-        prefix = b""
-        if bucket is not None:
-            raw = bucket_name("bucket", bucket).encode()
-            prefix = bytes([len(raw)]) + raw
-        until = self._until(timeout)
-        return Convergence(prefix, until, max(until, self._until(SHORTEST_MS / 1000)))
-
-
-def checked_merge(merge: Any) -> Merge | None:
-    """Validate a user's merge function, which may be None."""
-    if merge is not None and not callable(merge):
-        raise ConfigurationError(f"merge must be a function of a list of values, not {merge!r}")
-    chosen: Merge | None = merge
-    return chosen
+    def _put_keeping_expiry(self, key: Key, value: Any, context: Any, etag: Any, tail: Any) -> Any:
+        return operations.put_keeping_expiry(self._calls, key, value, context, tail, etag)

@@ -14,25 +14,28 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from copy import deepcopy
-from typing import Any, Protocol
+from typing import Any
+
+from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import MISSING, Flow
+from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteOptions
 from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
-from dynamo.client.options import Level, Options, Seconds
-from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, Op, QueueTicket
+from dynamo.client.options import Seconds
+from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
 from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 
 Key = SortKey
-Tail = tuple[int, int, int, int]  # w, pw, flags and ttl of a put
 CHANGEABLE = (list, dict, set)
 
 # Takes a response's values and context. Returns the payload and flags that replace the values, or
@@ -40,109 +43,64 @@ CHANGEABLE = (list, dict, set)
 Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
 
 
-class Writer(Protocol):
-    """The interface that writes need from a bucket: `Operations`, or the simulator's version."""
-
-    _coder: Any
-    _core: Any
-    _merge: Merge | None
-    _options: Options
-
-    def _memory(self) -> ContextCache: ...
-    def _now(self) -> int: ...
-    def _full(self, key: Key) -> bytes: ...
-    def _until(self, timeout: Seconds | None) -> int: ...
-    def _merge_of(self, merge: Merge | None) -> Merge: ...
-    def _decode_all(self, key: Key, values: list[Any]) -> list[Any]: ...
-    def _fresh(self, full: bytes, op: Op) -> Flow[Op]: ...
-
-    def _get_op(
-        self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
-    ) -> Op: ...
-
-    def _put_tail(
-        self,
-        w: Level | None,
-        pw: Level | None,
-        sloppy: bool | None,
-        durable: bool | None,
-        ttl: Seconds | None = None,
-    ) -> Tail: ...
-
-    def _one(
-        self,
-        key: Key,
-        values: list[Any],
-        context: bytes,
-        chosen: Merge,
-        default: Any,
-        applied: bool,
-    ) -> Any: ...
-
-    def _conflict(
-        self, key: Key, siblings: list[Any], context: bytes, expiry: Expiry, maybe_applied: bool
-    ) -> ConflictError: ...
-
-
 def put(
-    view: Writer,
+    calls: CallContext,
     key: Key,
     full: bytes,
     value: Any,
-    payload: bytes,
     context: Context | Auto | None,
-    tail: Tail,
+    params: PutParams,
     until: int,
 ) -> Flow[Written]:
     """One put or delete."""
-    memory, common, tries = view._memory(), view._core.callers.common, view._options.tries
+    memory, common = calls.context_cache(), calls.callers.common
     if context is AUTO:
-        seen = memory.get(full, view._now())
+        seen = memory.get(full, calls.clock.now_ms())
         if seen is None or not seen.is_read:
             is_forgotten = memory.has_forgotten(full)
             # After a forgotten read, only the caller's own last write is safe to replace silently.
             raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
-            tail = tail if is_forgotten else _plain(tail)
-            op = Op(m.Put, full, until, (*tail, payload), m.AUTO, raw, tries)
+            params = params if is_forgotten else _plain(params)
+            op = calls.put_op(full, until, params, raw, m.AUTO)
             op.place = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
             if type(op.answer) is m.Conflict:
                 if is_forgotten:
-                    _report_forgotten(view, key, op)
-                op = yield from _over(view, key, value, payload, op)
-            return written(view, key, full, op, _settled(view, op, memory), memory, False)
+                    _report_forgotten(calls, key, op)
+                op = yield from _over(calls, key, value, op)
+            return written(calls, key, full, op, _settled(calls, op, memory), memory, False)
         mode, raw = m.CAUSAL, seen.context
     elif context is None:
         mode, raw = m.BLIND, b""
-        seen = memory.get(full, view._now())
+        seen = memory.get(full, calls.clock.now_ms())
         if (seen is None or not seen.is_read) and not memory.has_forgotten(full):
-            tail = _plain(tail)
+            params = _plain(params)
     elif isinstance(context, Context):
         mode, raw = m.CAUSAL, bytes(context)
     else:
         raise WrongType(
             f"context must be a Context, None or dynamo.AUTO, not {type(context).__name__}"
         )
-    op = Op(m.Put, full, until, (*tail, payload), mode, raw, tries)
+    op = calls.put_op(full, until, params, raw, mode)
     yield op
-    answer = _settled(view, op, memory)
-    if answer.values and mode != m.BLIND and common.are_own(full, memory, payload, answer.values):
-        over = _causal(view, op, answer.context, tail, payload)
+    answer = _settled(calls, op, memory)
+    siblings = answer.values
+    if siblings and mode != m.BLIND and common.are_own(full, memory, params.payload, siblings):
+        over = calls.put_op(full, op.deadline_ms, params, answer.context)
         yield over
         if over.answer is not None:  # otherwise they remain siblings
             op, answer = over, answered(over)
-    return written(view, key, full, op, answer, memory, mode != m.BLIND)
+    return written(calls, key, full, op, answer, memory, mode != m.BLIND)
 
 
-def _plain(tail: Tail) -> Tail:
+def _plain(params: PutParams) -> PutParams:
     """Mark a put as not based on a read, so that repeating it does not cause a conflict."""
-    w, pw, flags, ttl_ms = tail
-    return tail if flags & m.DELETE else (w, pw, flags | m.PLAIN, ttl_ms)
+    return params if params.flags & m.DELETE else params.with_flags(m.PLAIN)
 
 
-def _report_forgotten(view: Writer, key: Key, op: Op) -> None:
+def _report_forgotten(calls: CallContext, key: Key, op: Op) -> None:
     """Warn or raise before a write replaces a value that may be newer than the caller's read."""
-    options = view._options
+    options = calls.options
     cause = f"the client's read contexts exceeded max_context_bytes={options.max_context_bytes}"
     advice = "Increase max_context_bytes, read and write in smaller batches, or use modify()"
     if options.on_context_lost == "raise":
@@ -158,26 +116,25 @@ def _report_forgotten(view: Writer, key: Key, op: Op) -> None:
     warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
-def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op]:
+def _over(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[Op]:
     """Continue a put or delete that found values which its caller has not read."""
-    merge, is_delete = view._merge, op.flags & m.DELETE
+    merge, is_delete = calls.merge, op.flags & m.DELETE
 
     def absorb(values: list[Any], context: bytes, maybe_applied: bool) -> bytes | None:
         # An explicit `raise_` means that the caller resolves every conflict itself.
         if merge is merges.raise_ and not isinstance(values, Identical):
-            siblings = view._decode_all(key, values)
-            raise view._conflict(key, siblings, context, Expiry.of(values), maybe_applied)
+            siblings = calls.decode_all(key, values)
+            raise conflict_error(calls, key, siblings, context, Expiry.of(values), maybe_applied)
         if is_delete:
-            return payload
+            return b""
         if merge is None or merge is merges.raise_:
             return None
         try:
-            merged = merge([value, *view._decode_all(key, values)])
+            merged = merge([value, *calls.decode_all(key, values)])
         except merges.Undecided:
             return None
-        view._core.figures.merges += 1
-        encoded: bytes = view._coder.encode(key, merged)
-        return encoded
+        calls.driver.figures.merges += 1
+        return calls.coder.encode(key, merged)
 
     try:
         return (yield from further(op, absorb))
@@ -187,47 +144,43 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
 
 
 def resolve(
-    view: Writer, key: Key, value: Any, context: Context, ttl: Seconds | None, expiry: Expiry
+    calls: CallContext, key: Key, value: Any, context: Context, ttl: Seconds | None, expiry: Expiry
 ) -> Flow[Written]:
     """Replace the siblings of a conflict, keeping their `expiry` unless there is a `ttl`."""
-    tail = keeping(view._put_tail(None, None, None, None, ttl), expiry)
-    full, payload = view._full(key), view._coder.encode(key, value)
-    return put(view, key, full, value, payload, context, tail, view._until(None))
+    params = keeping(
+        calls.put_params(WriteOptions(ttl=ttl), calls.coder.encode(key, value)), expiry
+    )
+    return put(calls, key, calls.full_key(key), value, context, params, calls.deadline_ms())
 
 
-def keeping(tail: Tail, expiry: Expiry) -> Tail:
+def keeping(params: PutParams, expiry: Expiry) -> PutParams:
     """Make a put keep an existing expiry, unless it has a TTL of its own or is a delete."""
-    w, pw, flags, ttl_ms = tail
-    return tail if ttl_ms or flags & m.DELETE else (w, pw, flags | expiry.flags, expiry.ttl_ms)
+    if params.ttl_ms or params.flags & m.DELETE:
+        return params
+    return replace(params, flags=params.flags | expiry.flags, ttl_ms=expiry.ttl_ms)
 
 
-def _sent(view: Writer, op: Op, memory: ContextCache) -> Flow[Any]:
+def _sent(calls: CallContext, op: Op, memory: ContextCache) -> Flow[Any]:
     yield op
-    return _settled(view, op, memory)
+    return _settled(calls, op, memory)
 
 
-def _settled(view: Writer, op: Op, memory: ContextCache) -> Any:
+def _settled(calls: CallContext, op: Op, memory: ContextCache) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
-        view._core.callers.common.doubt(op.key, memory, op.tail[TAIL_PAYLOAD])
+        calls.callers.common.doubt(op.key, memory, op.params.payload)
     return answered(op)
 
 
 def _leaving(op: Op) -> Op:
     """Release the call's place in the key's queue when it ends without a final write."""
-    leaving = Op(PAUSE, op.key, 0, ())
+    leaving = Op(PAUSE, op.key, 0)
     leaving.place = op.place
     return leaving
 
 
-def _causal(view: Writer, op: Op, context: bytes, tail: Tail, payload: bytes) -> Op:
-    """Build another put for the same call, replacing what `context` covers."""
-    tries = view._options.tries
-    return Op(m.Put, op.key, op.deadline_ms, (*tail, payload), context=context, tries=tries)
-
-
 def written(
-    view: Writer,
+    calls: CallContext,
     key: Key,
     full: bytes,
     op: Op,
@@ -237,7 +190,7 @@ def written(
 ) -> Written:
     """Process a PUT_OK. `is_read` means that the caller has read what the put replaced."""
     context, values = answer.context, answer.values
-    common = view._core.callers.common
+    common = calls.callers.common
     if not values:
         common.settle(full)
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
@@ -251,76 +204,141 @@ def written(
     fallbacks = dict(answer.stand_ins) if answer.stand_ins else {}
     if not values:
         return Written(Context(context), [], answer.acked, fallbacks)
-    return Written(None, view._decode_all(key, values), answer.acked, fallbacks)
+    return Written(None, calls.decode_all(key, values), answer.acked, fallbacks)
+
+
+# --- siblings -------------------------------------------------------------------------------------
+
+
+def single_value(
+    calls: CallContext,
+    key: Key,
+    values: list[Any],
+    context: bytes,
+    merge: Merge,
+    default: Any,
+    maybe_applied: bool,
+) -> Any:
+    """Decode a response's values and merge them into one."""
+    siblings = calls.decode_all(key, values)
+    if len(siblings) < 2:
+        return siblings[0] if siblings else default
+    return merge_siblings(calls, key, siblings, context, merge, Expiry.of(values), maybe_applied)
+
+
+def merge_siblings(
+    calls: CallContext,
+    key: Key,
+    siblings: list[Any],
+    context: bytes,
+    merge: Merge,
+    expiry: Expiry,
+    maybe_applied: bool = False,
+) -> Any:
+    """Resolve siblings into one value, or raise ConflictError."""
+    try:
+        merged = merge(list(siblings))
+    except merges.Undecided:
+        if isinstance(siblings, Identical):
+            return siblings[0]
+        raise conflict_error(calls, key, siblings, context, expiry, maybe_applied) from None
+    calls.driver.figures.merges += 1
+    return merged
+
+
+def conflict_error(
+    calls: CallContext,
+    key: Key,
+    siblings: list[Any],
+    context: bytes,
+    expiry: Expiry,
+    maybe_applied: bool,
+) -> ConflictError:
+    """Count a conflict, and build the error through which the caller can resolve it."""
+    seen = Context(context)
+    calls.driver.figures.conflicts += 1
+    return ConflictError(
+        f"{key!r} has {len(siblings)} concurrent values",
+        key=key,
+        siblings=siblings,
+        context=seen,
+        resolve=lambda value, ttl: calls.driver.run(resolve(calls, key, value, seen, ttl, expiry)),
+        hint="Inspect .siblings and call .resolve(value). To prevent conflicts, change "
+        "values with modify(key, function); use a CRDT such as kv.set(key) or "
+        "kv.counter(key); or give the bucket a merge function, kv.bucket(name, merge=...). "
+        "If the last write should win, use a separate bucket "
+        'and configure it once: kv.bucket(name).set_properties(conflicts="newest"), or in a '
+        "shell `dynamo bucket set NAME --conflicts newest`",
+        maybe_applied=maybe_applied,
+    )
 
 
 # --- read, decide, write --------------------------------------------------------------------------
 
 
 def modify(
-    view: Writer,
+    calls: CallContext,
     key: Key,
     change: Callable[[Any], Any],
     default: Any,
-    w: Level | None,
-    timeout: Seconds | None,
-    merge: Merge | None,
-    ttl: Seconds | None,
+    options: WriteOptions = DEFAULT_WRITE,
+    merge: Merge | None = None,
 ) -> Flow[Any]:
     """Apply `change` to the current value and store the result, retrying on concurrent writes."""
-    chosen = view._merge_of(merge)
+    chosen = calls.merge_function(merge)
     made: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int]:
         # A function that mutates its argument must not change the caller's default.
         start = deepcopy(default) if isinstance(default, CHANGEABLE) else default
-        given = view._one(key, values, context, chosen, start, False)
+        given = single_value(calls, key, values, context, chosen, start, False)
         can_change = isinstance(given, CHANGEABLE)
-        before = view._coder.encode(key, given) if can_change and values else b""
+        before = calls.coder.encode(key, given) if can_change and values else b""
         made[:] = [change(given)]
         # Compare a default directly, because the bucket may be unable to encode it.
         if (
             made[0] is None
             and can_change
-            and (view._coder.encode(key, given) != before if values else given != default)
+            and (calls.coder.encode(key, given) != before if values else given != default)
         ):
             raise WrongType(
                 f"the function has changed its argument and returned None, so {key!r} would have "
                 "lost its value; nothing was stored",
                 hint="Return the new value: lambda items: [*items, item], not items.append(item)",
             )
-        return view._coder.encode(key, made[0]), 0
+        return calls.coder.encode(key, made[0]), 0
 
-    tail = view._put_tail(w, None, None, None, ttl)
+    params = calls.put_params(options)
     can_merge = chosen is not merges.raise_
-    beside = yield from _decide(view, key, choose, tail, view._until(timeout), can_merge)
+    until = calls.deadline_ms(options.timeout)
+    beside = yield from _decide(calls, key, choose, params, until, can_merge)
     if beside is None or not can_merge:
         return made[0]
     # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
     # further puts would only create new siblings.
     op, answer = beside
     context, values = answer.context, answer.values
-    value = view._one(key, values, context, chosen, default, True)
-    tail = keeping(tail, Expiry.of(values))
-    over = _causal(view, op, context, tail, view._coder.encode(key, value))
-    memory = view._memory()
+    value = single_value(calls, key, values, context, chosen, default, True)
+    params = replace(keeping(params, Expiry.of(values)), payload=calls.coder.encode(key, value))
+    over = calls.put_op(op.key, op.deadline_ms, params, context)
+    memory = calls.context_cache()
     yield over
     if over.answer is not None:  # otherwise the change is still stored
-        written(view, key, op.key, over, over.answer, memory)
+        written(calls, key, op.key, over, over.answer, memory)
     return value
 
 
-def pop(view: Writer, key: Key, default: Any) -> Flow[Any]:
+def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
     """Delete the current value and return it."""
-    chosen = view._merge_of(None)
+    chosen = calls.merge_function()
     found: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [view._one(key, values, context, chosen, MISSING, False)]
+        found[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
         return (b"", m.DELETE) if values else None
 
-    tail = view._put_tail(None, None, None, None)
-    yield from _decide(view, key, choose, tail, view._until(None), False)
+    params = calls.put_params()
+    yield from _decide(calls, key, choose, params, calls.deadline_ms(), False)
     if found[0] is not MISSING:
         return found[0]
     if default is MISSING:
@@ -328,40 +346,40 @@ def pop(view: Writer, key: Key, default: Any) -> Flow[Any]:
     return default
 
 
-def setdefault(view: Writer, key: Key, value: Any) -> Flow[Any]:
+def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
     """Store `value` if the key has none, and return the key's value."""
-    chosen = view._merge_of(None)
-    payload = view._coder.encode(key, value)
+    chosen = calls.merge_function()
+    payload = calls.coder.encode(key, value)
     found: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [view._one(key, values, context, chosen, value, False)]
+        found[:] = [single_value(calls, key, values, context, chosen, value, False)]
         return None if values else (payload, 0)
 
-    tail = view._put_tail(None, None, None, None)
-    beside = yield from _decide(view, key, choose, tail, view._until(None), False)
+    params = calls.put_params()
+    beside = yield from _decide(calls, key, choose, params, calls.deadline_ms(), False)
     if beside is None:
         return found[0]
     _, answer = beside
-    return view._one(key, answer.values, answer.context, chosen, value, True)
+    return single_value(calls, key, answer.values, answer.context, chosen, value, True)
 
 
 def _decide(
-    view: Writer, key: Key, choose: Choose, tail: Tail, until: int, can_merge: bool
+    calls: CallContext, key: Key, choose: Choose, params: PutParams, until: int, can_merge: bool
 ) -> Flow[tuple[Op, m.PutOk] | None]:
     """Read a key and write what `choose` returns, choosing again if the key has changed.
 
     Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
     the race writes a sibling instead of raising Overtaken.
     """
-    full, memory, place = view._full(key), view._memory(), QueueTicket()
+    full, memory, place = calls.full_key(key), calls.context_cache(), QueueTicket()
     began = moment()
-    op = view._get_op(full, until, None, None, None)
+    op = calls.get_op(full, until)
     op.place = place
     try:
         yield op
         began_ms = op.started_ms
-        op = yield from view._fresh(full, op)
+        op = yield from calls.fresh(full, op)
         found: m.GetOk = answered(op)
         context, values = found.context, found.values
         mode, rounds = m.AUTO, 0
@@ -372,34 +390,25 @@ def _decide(
                 yield _leaving(op)
                 return None
             payload, flags = chosen
-            w, pw, usual, ttl_ms = tail
-            options = keeping((w, pw, usual | flags | m.IF_SAME, ttl_ms), Expiry.of(values))
+            proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
             began, rounds = moment(), rounds + 1
-            op = Op(
-                m.Put,
-                full,
-                until,
-                (*options, payload),
-                mode=mode,
-                context=context,
-                tries=view._options.tries,
-            )
+            op = calls.put_op(full, until, keeping(proposed, Expiry.of(values)), context, mode)
             op.place = place
-            answer = yield from _sent(view, op, memory)
+            answer = yield from _sent(calls, op, memory)
             if isinstance(answer, m.Conflict) and answer.context == context:
                 # A 0.1.0 node responds like this to any context: see `overwrite`.
                 op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(view, op, memory)
+                answer = yield from _sent(calls, op, memory)
             if not isinstance(answer, m.Conflict):
-                written(view, key, full, op, answer, memory)
+                written(calls, key, full, op, answer, memory)
                 return (op, answer) if answer.values else None
             if op.maybe_applied:
                 # Choosing again would apply the change twice if the first attempt was stored.
                 if not can_merge:
                     raise _overtaken(op, rounds, "one attempt may have been stored", True)
                 op = again(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(view, op, memory)
-                written(view, key, full, op, answer, memory)
+                answer = yield from _sent(calls, op, memory)
+                written(calls, key, full, op, answer, memory)
                 return (op, answer) if answer.values else None
             if is_last(op, began_ms):
                 if not can_merge:

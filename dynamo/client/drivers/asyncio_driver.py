@@ -23,7 +23,7 @@ from typing import TypeVar, cast
 from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
-from dynamo.client.deadlines import now_ms
+from dynamo.client.deadlines import SystemClock, now_ms
 from dynamo.client.drivers.sockets import Discover, Sockets, key_path, read_key
 from dynamo.client.drivers.thread_driver import end, loosely
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
@@ -57,6 +57,7 @@ class AsyncioDriver:
     def __init__(self, options: Options) -> None:
         key = read_key(options.key)  # may raise, so do it before opening anything
         self.callers = Callers()
+        self.clock = SystemClock()
         self.ident = os.urandom(16)  # preserved across forks
         self.created_at = origin.creation_line()  # "": no unclosed warning
         self._options = options

@@ -39,7 +39,7 @@ from weakref import WeakMethod
 from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
-from dynamo.client.deadlines import now_ms
+from dynamo.client.deadlines import SystemClock, now_ms
 from dynamo.client.drivers.sockets import Discover, Sockets, key_path, read_key
 from dynamo.client.errors import ClientClosed, DeadlineExceeded
 from dynamo.client.options import Options
@@ -76,6 +76,7 @@ class BlockingDriver:
         self._key: ClientKey | None = parent._key if parent else read_key(options.key)
         self._key_file: str = parent._key_file if parent else key_path(options.key)
         self.callers = Callers()
+        self.clock = SystemClock()
         self.ident = os.urandom(16)  # preserved across forks
         self.created_at = "" if parent else origin.creation_line()  # "": no unclosed warning
         self._options = options

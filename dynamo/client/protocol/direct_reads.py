@@ -32,11 +32,11 @@ class DirectReads:
         engine, fallbacks = self._engine, self._fallbacks
         ring = engine.ring
         assert ring is not None, "operations wait until the ring is known"
-        r, pr, flags = op.tail
+        params = op.params
         fallbacks.asked += 1
-        if pr or flags != m.SLOPPY or op.pin or op.notes is not None:
+        if params.pr or params.flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
-        needed = level(r, ring.r, ring.n)
+        needed = level(params.r, ring.r, ring.n)
         owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]
         if needed < 2 or len(owners) < needed or (fallbacks.owed and not fallbacks.allows()):
             return False

@@ -14,9 +14,12 @@ Once it may have been applied, all retries therefore go to that node. So do regi
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
+
+from msgspec.structs import astuple
 
 from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.params import NO_PARAMS, PARAMS_OF, Params
 from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -34,9 +37,6 @@ BLOCK_MS_MAX = 64
 GRACE_MS = 150
 # How long to avoid a node that reported that it is not a member, even if it responds.
 OUTSIDE_MS = 1_000
-# Positions in `Op.tail`, which is a plain tuple because one is built for every request.
-_FLAGS: Final = 2
-_VALUE: Final = 4
 
 # The valid response types for each request type.
 ANSWERS = {
@@ -48,12 +48,6 @@ ANSWERS = {
     m.Range: (m.RangeIs,),
     m.Change: (m.Changed,),
 }
-
-
-# The fields of `Op.tail` after the two consistency levels. A get has only the flags.
-TAIL_FLAGS: Final = 2
-TAIL_TTL_MS: Final = 3
-TAIL_PAYLOAD: Final = 4
 
 
 class QueueTicket:
@@ -68,9 +62,7 @@ class QueueTicket:
 class Op:
     """One logical request, and what became of it.
 
-    `tail` holds the last fields of its message: PUT (w, pw, flags, ttl_ms, value), GET (r, pr,
-    flags), RING (known_version,), STATUS (what,), SCAN (partition, ver, phase, match, start, limit,
-    node, groups), RANGE (r, span), CHANGE (verb, json). Optional fields may follow.
+    `params` holds the last fields of its message, in the `Params` class for its `kind`.
     `pin` names the only node, by name or address, that may be asked.
     """
 
@@ -93,6 +85,7 @@ class Op:
         "notes",
         "once",
         "open",
+        "params",
         "partition",
         "parts",
         "patience_ms",
@@ -107,7 +100,6 @@ class Op:
         "spread",
         "stalled_ms",
         "started_ms",
-        "tail",
         "tries",
         "uncertain",
         "waiter",
@@ -122,7 +114,7 @@ class Op:
         kind: type[Message],
         key: bytes,
         deadline_ms: int,
-        tail: tuple[Any, ...],
+        params: Params | tuple[Any, ...] = NO_PARAMS,
         mode: int = m.CAUSAL,
         context: bytes = b"",
         tries: int = 3,
@@ -131,7 +123,9 @@ class Op:
         self.kind = kind
         self.key = key
         self.deadline_ms = deadline_ms
-        self.tail = tail
+        self.params: Any = params
+        if type(params) is tuple:  # as programs of earlier releases pass them
+            self.params = PARAMS_OF[kind](*params) if params else NO_PARAMS
         self.mode = mode
         self.context = context
         self.tries = tries
@@ -141,8 +135,8 @@ class Op:
         # applied (T4). Callers reset this for idempotent updates.
         self.once = False
         if kind is m.Put:
-            self.size += len(context) + len(tail[_VALUE])
-            self.once = tail[_FLAGS] & m.UPDATE != 0
+            self.size += len(context) + len(self.params.payload)
+            self.once = self.params.flags & m.UPDATE != 0
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
@@ -198,19 +192,22 @@ class Op:
     @property
     def levels(self) -> tuple[int, ...]:
         """The consistency levels: (w, pw) for a put, (r, pr) for a get."""
-        if self.kind is m.Range:
-            return self.tail[0], 0
-        return self.tail[:_FLAGS] if self.key else ()
+        params = self.params
+        if self.kind is m.Put:
+            return params.w, params.pw
+        if self.kind is m.Get:
+            return params.r, params.pr
+        return (params.r, 0) if self.kind is m.Range else ()
 
     @property
     def flags(self) -> int:
         """The flags of a put or a get."""
-        return int(self.tail[_FLAGS])
+        return int(self.params.flags)
 
     @property
     def value_bytes(self) -> int:
         """The size of the value that a put carries."""
-        return len(self.tail[_VALUE]) if self.kind is m.Put else 0
+        return len(self.params.payload) if self.kind is m.Put else 0
 
     @property
     def maybe_applied(self) -> bool:
@@ -277,14 +274,14 @@ class Attempt:
                 op.context,
                 op.put_id,
                 attempt,
-                *op.tail,
+                *astuple(op.params),
             )
         if op.kind is m.Get:
-            r, pr, flags = op.tail
+            r, pr, flags = astuple(op.params)
             return m.Get(self.req, left_ms, op.key, version, 0, r, pr, flags | self.flags)
         if op.kind is m.Range:
-            return m.Range(self.req, left_ms, op.key, *op.tail)
-        return op.kind(self.req, left_ms, *op.tail)
+            return m.Range(self.req, left_ms, op.key, *astuple(op.params))
+        return op.kind(self.req, left_ms, *astuple(op.params))
 
 
 class Node:

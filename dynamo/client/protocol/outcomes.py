@@ -81,8 +81,7 @@ def _verb(op: Op) -> str:
 
 def _subject(op: Op) -> str:
     if op.kind is m.Scan:
-        partition, *_ = op.tail
-        return f"scan of partition {partition}"
+        return f"scan of partition {op.params.partition}"
     link = "to" if _verb(op) == "write" else "of"
     if (group := shown_group(op.key)) is not None:
         key = f"{shown_key(op.key)!r} in " if groups.is_key(op.key) else ""

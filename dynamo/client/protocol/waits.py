@@ -12,6 +12,7 @@ from collections import deque
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.params import WaitParams
 from dynamo.client.protocol.routing import RequestRouter
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import messages as m
@@ -34,7 +35,7 @@ class Wait(Op):
         self, topic: bytes, index: int, last: m.WaitOk | None, hold_ms: int, deadline_ms: int
     ) -> None:
         cursor = (0, 0, 0) if last is None else (last.watcher, last.epoch, last.position)
-        super().__init__(m.Wait, b"", deadline_ms, (topic, *cursor, hold_ms), tries=1)
+        super().__init__(m.Wait, b"", deadline_ms, WaitParams(topic, *cursor, hold_ms), tries=1)
         self.topic = topic
         self.index = index
         self.replicas = 0  # the length of the preference list, once it is known
@@ -46,7 +47,7 @@ class Timer(Op):
     __slots__ = ()
 
     def __init__(self, deadline_ms: int) -> None:
-        super().__init__(m.Wait, b"", deadline_ms, ())
+        super().__init__(m.Wait, b"", deadline_ms)
 
 
 class Backoff(Timer):

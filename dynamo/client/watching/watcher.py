@@ -21,15 +21,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator
 from itertools import islice
-from typing import Protocol
 
 from dynamo.client.calls.batch import Flow, stream
+from dynamo.client.calls.call_context import CallContext, ReadOptions
 from dynamo.client.calls.freshness import at_least
-from dynamo.client.calls.ranges import RangeWalk, affordable, span_of
+from dynamo.client.calls.ranges import affordable, span_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
-from dynamo.client.options import Level, Options, Seconds
+from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Permit, Timer, Wait
 from dynamo.client.watching.subscriptions import Subscriptions
@@ -55,32 +55,12 @@ GRACE_MS_MAX = 500
 Steps = Generator[list[Op], list[Op], None]
 
 
-class Scope(Protocol):
-    """What a watch needs from a bucket. The simulator has its own implementation."""
-
-    _options: Options
-
-    def _now(self) -> int: ...
-
-    def _until(self, timeout: Seconds | None) -> int: ...
-
-    def _get_op(
-        self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
-    ) -> Op: ...
-
-    def _fresh(self, full: bytes, op: Op) -> Flow[Op]: ...
-
-    def _range(
-        self, span: m.Span, limit: int | None, r: Level | None, timeout: Seconds | None
-    ) -> RangeWalk: ...
-
-
 class Watcher:
     """Follows `topic`, which is a full key or a group prefix."""
 
     def __init__(
         self,
-        view: Scope,
+        calls: CallContext,
         topic: bytes,
         r: Level | None,
         retry_ms: int,
@@ -91,9 +71,9 @@ class Watcher:
         self.closed = False
         self.span = span_of()  # the part of a group to follow; set it before the first `fetch`
         self.from_now = False  # deliver nothing until the initial state is read; also set it first
-        self._view = view
+        self._calls = calls
         self._topic = topic
-        self._r = r
+        self._read_options = ReadOptions(r)
         self._retry_ms = retry_ms
         self._busy = busy
         self._is_group = groups.is_prefix(topic)
@@ -115,7 +95,7 @@ class Watcher:
         self._unread = {topic}  # of the initial state
         self._queued = 0  # states added to `ready` so far
         self._initial_end = 0  # that number after the last state of the initial ones
-        self._refreshed_ms = self._swept_ms = self._read_ms = view._now()
+        self._refreshed_ms = self._swept_ms = self._read_ms = calls.clock.now_ms()
         self._not_before_ms = 0
         self._timer: Timer | None = None
         self._timed_out = False
@@ -143,14 +123,14 @@ class Watcher:
         subscriptions.abandon()
         self._timer, self._timed_out = None, False
         # A WAIT that is cancelled before it can be answered would hide a change from every poll.
-        grace_ms = self._view._now() + min(2 * self._round_trip_ms + 2, GRACE_MS_MAX)
+        grace_ms = self._calls.clock.now_ms() + min(2 * self._round_trip_ms + 2, GRACE_MS_MAX)
         limit: list[Op] = [] if until_ms is None else [Limit(max(until_ms, grace_ms))]
         connect_ms = grace_ms + CONNECT_MS
         while not self.ready and not self.closed:
             if self._error is not None:
                 error, self._error = self._error, None
                 raise error
-            now_ms = self._view._now()
+            now_ms = self._calls.clock.now_ms()
             connecting = now_ms < connect_ms and subscriptions.connecting(now_ms)
             if connecting and not self._timed_out and self._needs_refresh(now_ms):
                 timer = Timer(connect_ms)
@@ -269,7 +249,7 @@ class Watcher:
         """List the group if that is next, or else read a page of dirty keys."""
         if self._busy():
             yield [Permit()]
-        self._read_ms = self._view._now()
+        self._read_ms = self._calls.clock.now_ms()
         page = dict(islice(self._dirty.items(), min(self._page_keys, affordable(self._largest))))
         if self._lists_next():
             yield from self._list()
@@ -281,7 +261,7 @@ class Watcher:
         def ended(full: bytes, found: Found | None, error: Exception | None) -> None:
             outcomes[full] = found if error is None else error
 
-        yield from stream(((full, self._read(full)) for full in page), ended, self._view._options)
+        yield from stream(((full, self._read(full)) for full in page), ended, self._calls.options)
         self._page_keys = min(2 * self._page_keys, PAGE_KEYS)
         for full, event in page.items():
             outcome = outcomes[full]
@@ -294,7 +274,7 @@ class Watcher:
 
     def _list(self) -> Steps:
         event = self._dirty[self._topic]
-        walk = self._view._range(self.span, None, self._r, None)
+        walk = self._calls.range(self.span, None, self._read_options)
         try:
             keys = yield from walk.list_keys()
         except DynamoError as error:
@@ -311,9 +291,9 @@ class Watcher:
 
     def _read(self, full: bytes) -> Flow[Found | None]:
         """Read a state that is not older than the last. None means that the key is still absent."""
-        view, began = self._view, moment()
-        op = yield view._get_op(full, view._until(None), self._r, None, None)
-        op = yield from view._fresh(full, op)
+        calls, began = self._calls, moment()
+        op = yield calls.get_op(full, calls.deadline_ms(), self._read_options)
+        op = yield from calls.fresh(full, op)
         if op.error is not None:
             raise op.error
         version = self._versions.get(full)
@@ -328,7 +308,9 @@ class Watcher:
             op.deadline_ms = min(op.deadline_ms, op.ended_ms + PURGE_CHECK_MS)
         try:
             lacks = version.lacks_deleted if absent else version.lacks
-            op, purged = yield from at_least(lacks, op, "watch", view._until(PURGE_CHECK_S_MAX))
+            op, purged = yield from at_least(
+                lacks, op, "watch", calls.deadline_ms(PURGE_CHECK_S_MAX)
+            )
         except StaleRead:
             if absent:
                 return None
@@ -363,13 +345,13 @@ class Watcher:
         self._failing.pop(full, None)
         self._unread.discard(full)
         if full == self._topic:
-            self._refreshed_ms = self._view._now()
+            self._refreshed_ms = self._calls.clock.now_ms()
         if self._dirty.pop(full) != event:  # it was written again during the read
             self._mark(full)
 
     def _failed(self, full: bytes, error: Exception) -> None:
         """Retry a failed read later, and report the error if it is permanent or has persisted."""
-        now_ms = self._view._now()
+        now_ms = self._calls.clock.now_ms()
         self._dirty[full] = self._dirty.pop(full)  # other keys go first
         self._not_before_ms = now_ms + RETRY_MS
         self._page_keys = SMALL_PAGE_KEYS  # the values may be too large for a whole page

@@ -7,6 +7,7 @@ from typing import Any
 from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.scan import Found
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -51,13 +52,13 @@ def delete_all_removes_newer_writes(patcher: Patcher) -> None:
     """After a conflict, `delete_all` reads the key again and deletes whatever it finds."""
     real = clearing.delete_scanned
 
-    def delete_scanned(view: conditional.Scope, scanned: Found) -> Flow[bool]:
-        if (yield from real(view, scanned)):
+    def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
+        if (yield from real(calls, scanned)):
             return True
-        op = view._get_op(scanned.full, view._until(None), None, None, None)
+        op = calls.get_op(scanned.full, calls.deadline_ms())
         yield op
         answered(op)
-        return (yield from real(view, scanned._replace(op=op)))
+        return (yield from real(calls, scanned._replace(op=op)))
 
     patcher.set(clearing, "delete_scanned", delete_scanned)
 
@@ -67,8 +68,8 @@ def delete_all_skips_conflicts(patcher: Patcher) -> None:
     """`delete_all` skips a key that gained a sibling, leaving the scanned value in place."""
     real = clearing.delete_scanned
 
-    def delete_scanned(view: conditional.Scope, scanned: Found) -> Flow[bool]:
-        op = next(real(view, scanned))
+    def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
+        op = next(real(calls, scanned))
         yield op
         return isinstance(answered(op), m.PutOk)
 

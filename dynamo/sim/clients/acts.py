@@ -261,7 +261,7 @@ def forge(client: Client) -> Lane:
 
 
 def add(client: Client) -> Lane:
-    """Like `Operations._modify` with `merge=dynamo.merge.union`: remerge while others write."""
+    """Like `writing.modify` with `merge=dynamo.merge.union`: remerge while others write."""
     key = full(f"set{client.rng.randrange(2)}")
     known = yield from client.get(key)
     for _ in range(MERGES_MAX):

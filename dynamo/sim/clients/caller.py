@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.sim.cluster.world import TAG, World
@@ -105,7 +106,8 @@ class Reader(Caller):
 
     def _ask(self, key: bytes) -> None:
         due_ms = min(self.world.now_ms + self.TIMEOUT_MS, self._until_ms)
-        self.submit(Op(m.Get, key, due_ms, (m.ALL, 0, 0), tries=1, pin=self.node), self._on_read)
+        op = Op(m.Get, key, due_ms, GetParams(r=m.ALL), tries=1, pin=self.node)
+        self.submit(op, self._on_read)
 
     def _on_read(self, op: Op) -> None:
         if op.answer is not None:

@@ -10,19 +10,24 @@ The oracle also sees every read and write, so lost and resurrected values break 
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import Any, cast
+from typing import Any
+
+from msgspec.structs import replace
 
 from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.results import etag_of
-from dynamo.client.calls.scan import Walk
+from dynamo.client.calls.scan import Position, Walk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError, PreconditionFailed
-from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, TAIL_TTL_MS, Op
+from dynamo.client.options import Level, Options
+from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.workload import CODEC, Client, Known, Lane, Levels
 
@@ -35,33 +40,28 @@ VERBS = ("add", "put", "delete", "touch")
 SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
 
 
+class ConditionalCalls(StrictReadCalls):
+    """Also lists keys at a quorum, allowing each page the time that a default client would."""
+
+    def scan_full_keys(
+        self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
+    ) -> Walk:
+        def get(full: bytes, count: int | None) -> Op:
+            return self.get_op(full, self.deadline_ms())
+
+        options = Options(tries=self.options.tries, via=self.options.via)
+        return Walk(match, after, m.QUORUM, options, self.deadline_ms, get, moment)
+
+
 class Call(SimulatedBucket):
     """One call: the bucket that its flow uses, and a record of what it read and wrote."""
 
     def __init__(self, client: Client, verb: str) -> None:
-        super().__init__(client)
+        super().__init__(client, ConditionalCalls)
         self.verb = verb
         self.succeeded: bool | None = None  # None if it raised an error
         self.reads: dict[bytes, list[Known]] = {}
         self.puts: list[tuple[Op, Write]] = []
-
-    def _now(self) -> int:
-        return self._client.world.now_ms
-
-    def _until(self, timeout: Any) -> int:
-        return self._now() + round(timeout * 1000) if timeout else super()._until(None)
-
-    def _put_tail(self, *_: Any) -> tuple[int, int, int, int]:
-        return 0, 0, self._flags(), LONG_TTL_MS if self.verb == "touch" else 0
-
-    def _get_op(self, full: bytes, until: int, *_: Any) -> Op:
-        return Op(m.Get, full, until, (STRICT.r, STRICT.pr, 0), tries=self._options.tries)
-
-    def _walk(self, prefix: bytes, *_: Any) -> Walk:
-        def get(full: bytes, count: int | None) -> Op:
-            return self._get_op(full, self._until(None))
-
-        return Walk(prefix, None, m.QUORUM, self._options, self._until, get, moment)
 
     def run(self, flow: Flow[Any]) -> Steps:
         """Run a single-key flow to its end."""
@@ -100,16 +100,16 @@ class Call(SimulatedBucket):
 
     def _begin(self, op: Op) -> Write:
         client, reads = self._client, self.reads[op.key]
-        ttl_ms, payload = op.tail[TAIL_TTL_MS], op.tail[TAIL_PAYLOAD]
+        ttl_ms, payload = op.params.ttl_ms, op.params.payload
         shown = reads[-1].payloads
         if self.verb == "touch" and len(shown) == 1 and [payload] != shown:
             self.accuse(op.key, "changed the value")
         # delete_all may remove only what its scan read, whatever context it sends.
         seen = reads[0 if self.verb == "delete_all" else -1].seen
         op.waiter = client.new_uid()
-        write = client.oracle.begin_write(op.key, op.waiter, seen, self._now(), not payload)
+        write = client.oracle.begin_write(op.key, op.waiter, seen, client.world.now_ms, not payload)
         write.payload = payload and CODEC + write.uid.encode()  # the oracle needs unique values
-        op.tail = (*op.tail[:TAIL_PAYLOAD], write.payload, *op.tail[TAIL_PAYLOAD + 1 :])
+        op.params = replace(op.params, payload=write.payload)
         if ttl_ms:
             client.oracle.of(op.key).note_mortal(write)
         return write
@@ -130,8 +130,7 @@ def race(client: Client) -> Lane:
     if state != "absent":
         op, write, strict = client.prepare(key, None, m.BLIND, False, None, STRICT)
         if state == "expired":
-            *options, _, payload = op.tail
-            op.tail = (*options, SHORT_TTL_MS, payload)
+            op.params = replace(op.params, ttl_ms=SHORT_TTL_MS)
             client.oracle.of(key).note_mortal(write)
         yield [op]
         client.on_written(op, write, strict)
@@ -150,14 +149,14 @@ def race(client: Client) -> Lane:
 
 
 def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
-    view = cast(conditional.Scope, call)
+    calls = call.calls
     if call.verb == "add":
-        return conditional.add(view, key, [], None, None, None)
+        return conditional.add(calls, key, [], WriteOptions())
     if call.verb == "touch":
-        return conditional.touch(view, key, LONG_TTL_MS / 1000, None, None)
+        return conditional.touch(calls, key, WriteOptions(ttl=LONG_TTL_MS / 1000))
     payload, flags = (CODEC, 0) if call.verb == "put" else (b"", m.DELETE)
-    tail = 0, 0, call._flags() | flags, 0
-    return conditional.replace(view, key, payload, etag, AUTO, tail, None)
+    params = calls.put_params(payload=payload, flags=flags)
+    return conditional.replace(calls, key, etag, AUTO, params, None)
 
 
 def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> None:
@@ -203,7 +202,7 @@ def clear(client: Client, bucket: bytes = BUCKET) -> Lane:
         if any(write.status != OK or write.attempts > 1 for write in writes):
             return  # a delayed attempt could beat the later writes
     call = Call(client, "delete_all")
-    flow = clearing.delete_all(cast(conditional.Scope, call), prefix, None, None)
+    flow = clearing.delete_all(call.calls, prefix, None, None)
     try:
         ops = next(flow)
         while True:

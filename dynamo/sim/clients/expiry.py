@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from functools import partial
-from typing import Any
+
+from msgspec.structs import replace
 
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.errors import StaleRead
-from dynamo.client.protocol.op import PAUSE, TAIL_FLAGS, TAIL_PAYLOAD, Op
+from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NO_PROPERTIES
@@ -21,6 +22,7 @@ from dynamo.core.rows.identity import PREFIX_BYTES
 from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
 from dynamo.sim.checkers.history import OK
+from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.conditions import STRICT
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
 from dynamo.sim.clients.workload import Client, Known, Lane, Levels, Put
@@ -38,16 +40,11 @@ KINDS = {
 CYCLES = 3
 
 
-class _StrictBucket(SimulatedBucket):
-    def _get_op(self, full: bytes, until: int, *_: Any) -> Op:
-        return Op(m.Get, full, until, (STRICT.r, STRICT.pr, 0), tries=self._options.tries)
-
-
 def _put(
     client: Client, key: bytes, known: Known | None, flags: int, ttl_ms: int, levels: Levels
 ) -> Generator[list[Op], None, Put]:
     op, write, strict = client.prepare(key, known, m.CAUSAL, False, b"", levels)
-    op.tail = (*op.tail[:TAIL_FLAGS], op.flags | flags, ttl_ms, op.tail[TAIL_PAYLOAD])
+    op.params = replace(op.params, flags=op.flags | flags, ttl_ms=ttl_ms)
     if ttl_ms == SHORT_TTL_MS:
         client.oracle.of(key).note_mortal(write)
     yield [op]
@@ -62,7 +59,7 @@ def rewrite(client: Client) -> Lane:
     for _ in range(client.rng.choice((1, 1, 2))):
         if (yield from _put(client, key, None, flags, ttl_ms, STRICT)).status != OK:
             return
-    yield from add_by_modify(client, key, _StrictBucket(client))
+    yield from add_by_modify(client, key, SimulatedBucket(client, StrictReadCalls))
     read = client.reading(key, STRICT, 0)
     yield from client.look(read, STRICT)
     for stamp_ms, payload, *expiry in read.answer.values if read.answer else ():

@@ -15,6 +15,7 @@ from dynamo.client.calls.scan import Found
 from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.sim.clients.scans import OPTIONS, fetch
@@ -62,7 +63,7 @@ def read_range(client: Client) -> Lane:
         return world.now_ms + client.habit.timeout_ms
 
     def get(full: bytes) -> Flow[Op]:
-        return (yield Op(m.Get, full, until(), (m.QUORUM, m.QUORUM, 0)))
+        return (yield Op(m.Get, full, until(), GetParams(m.QUORUM, m.QUORUM)))
 
     span = ranges.span_of(start, stop, reverse=query.reverse)
     walk = ranges.RangeWalk(query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, moment)

@@ -6,20 +6,16 @@ reapplied although its previous attempt had been stored thus shows up as two wri
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import nullcontext
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 from dynamo.client.calls.writing import modify
-from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.errors import DynamoError
-from dynamo.client.merge import union
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.oracle import uid_of
+from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.workload import CODEC, OWN_LEVELS, Client, Known, Lane
 
 
@@ -30,18 +26,18 @@ def elements(payload: bytes) -> list[str]:
 
 
 class SimulatedBucket:
-    """The bucket interface that the flow needs. Values are lists of elements, merged by union.
+    """A call context and its codec, which labels each value with the write that puts it.
 
-    It is also their codec, which labels each value with the write that puts it.
+    Values are lists of elements.
     """
 
-    def __init__(self, client: Client) -> None:
-        self._core = SimpleNamespace(callers=SimpleNamespace(common=SharedContexts(nullcontext())))
+    def __init__(self, client: Client, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
         habit = client.habit
-        self._options = Options(sloppy=habit.sloppy, tries=habit.tries, via=habit.via)
-        self._coder = self
+        options = Options(
+            sloppy=habit.sloppy, timeout_ms=habit.timeout_ms, tries=habit.tries, via=habit.via
+        )
+        self.calls = kind(client.world, options, self)
         self._client = client
-        self._own = ContextCache()
         self._is_change = False
         self.tries: list[str] = []  # writes of the function's results; others merge siblings
 
@@ -58,44 +54,13 @@ class SimulatedBucket:
         return CODEC + uid.encode() + b"\n" + ",".join(value).encode()
 
     def decode(self, key: Any, payload: bytes) -> list[str]:
-        return elements(payload)
-
-    def _decode_all(self, key: Any, values: list[Any]) -> list[list[str]]:
-        return [elements(payload) for _, payload, *_ in values]
-
-    def _one(self, key: Any, values: list[Any], *_: Any) -> Any:
-        return union(self._decode_all(key, values)) if values else []
-
-    def _merge_of(self, merge: Any) -> Any:
-        return union
-
-    def _full(self, key: Any) -> bytes:
-        return bytes(key)
-
-    def _memory(self) -> ContextCache:
-        return self._own
-
-    def _until(self, timeout: float | None) -> int:
-        return self._client.world.now_ms + self._client.habit.timeout_ms
-
-    def _flags(self) -> int:
-        return m.SLOPPY if self._options.sloppy else 0
-
-    def _put_tail(self, *_: Any) -> tuple[int, int, int, int]:
-        return 0, 0, self._flags(), 0
-
-    def _get_op(self, full: bytes, until: int, *_: Any) -> Op:
-        return Op(m.Get, full, until, (0, 0, self._flags()), tries=self._options.tries)
-
-    def _fresh(self, full: bytes, op: Op) -> Generator[Op, Op, Op]:
-        yield from ()
-        return op
+        return list(dict.fromkeys(elements(payload)))
 
 
 def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = None) -> Lane:
     """Add an element, with as many attempts as it takes."""
     view = view or SimulatedBucket(client)
-    flow = modify(cast(Any, view), key, view.change, [], None, None, None, None)
+    flow = modify(view.calls, key, view.change, [])
     known: Known | None = None  # from the last response
     try:
         while True:
@@ -119,7 +84,7 @@ def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = Non
 
 def _write_of(client: Client, op: Op, known: Known | None) -> Write:
     """Return a put's write, which is new unless this is another round of the same put."""
-    _w, _pw, _flags, _ttl_ms, payload, *_ = op.tail
+    payload = op.params.payload
     uid = op.waiter = uid_of(payload)
     write = client.oracle.writes.get(uid)
     if write is None:

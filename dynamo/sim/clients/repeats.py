@@ -26,9 +26,8 @@ def repeat(client: Client) -> Lane:
     payload = b""
     for mark in marks:
         op, write, _ = client.prepare(key, BLANK, m.BLIND, False, b"", None)
-        w, pw, flags, ttl_ms, own = op.tail
-        payload = write.payload = payload if payload and is_equal else own
-        op.tail = (w, pw, flags | mark, ttl_ms, payload)
+        payload = write.payload = payload if payload and is_equal else op.params.payload
+        op.params = replace(op.params, flags=op.flags | mark, payload=payload)
         yield [op]
         if op.answer is not None:
             op.answer = replace(op.answer, values=[])  # the oracle cannot tell these apart

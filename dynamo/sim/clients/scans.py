@@ -14,6 +14,7 @@ from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
@@ -34,7 +35,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
         return world.now_ms + min(asked_ms, timeout_ms)
 
     def get(full: bytes, count: int | None) -> Op:
-        return Op(m.Get, full, until(None), (m.QUORUM, m.QUORUM, 0))
+        return Op(m.Get, full, until(None), GetParams(m.QUORUM, m.QUORUM))
 
     began_ms = world.now_ms
     keys = oracle.keys()

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from dynamo.client.protocol.op import TAIL_PAYLOAD
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import convergent as cv
@@ -78,7 +77,7 @@ def _update(
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
     element = element or write.uid
     steps = steps_of(element.encode())
-    op.tail = (*op.tail[:TAIL_PAYLOAD], msgspec.msgpack.encode([kind, steps]))
+    op.params = msgspec.structs.replace(op.params, payload=msgspec.msgpack.encode([kind, steps]))
     op.once = not cv.repeatable(steps)
     few_ids = client.world.config.ids_max < FEW_IDS
 

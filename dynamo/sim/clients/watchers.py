@@ -11,14 +11,11 @@ import random
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
-from dynamo.client.options import Level, Options, Seconds, seconds_ms
+from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.watching.watcher import Steps, Watcher
 from dynamo.core.base import messages as m
@@ -30,6 +27,7 @@ from dynamo.core.values.records import CHECK_BYTES, intact
 from dynamo.sim.checkers.history import Seen
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.checkers.reach import UNDERSTOOD_MS
+from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.groups import HEADS, NUMBERS
 from dynamo.sim.cluster.world import World
@@ -41,42 +39,14 @@ RECOVERY_MS = 10_000  # to notice a lost WAIT, subscribe again and read
 CUT_OFF_EVERY = 8  # seeds; the check takes several simulated seconds
 
 
-class Scope:
-    """The bucket of one simulated watch."""
+class Undecoded:
+    """The codec of a simulated watch, which checks payloads."""
 
-    _options = Options()
+    def encode(self, key: Any, value: bytes) -> bytes:
+        return value
 
-    def __init__(self, world: World, head: bytes, r: int) -> None:
-        self._world = world
-        self._head = head
-        self._r = r
-
-    def _now(self) -> int:
-        return self._world.now_ms
-
-    def _until(self, timeout: Seconds | None) -> int:
-        return self._world.now_ms + (
-            TIMEOUT_MS if timeout is None else seconds_ms("timeout", timeout)
-        )
-
-    def _get_op(
-        self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
-    ) -> Op:
-        return Op(m.Get, full, until, (self._r, 0, m.SLOPPY))
-
-    def _fresh(self, full: bytes, op: Op) -> Flow[Op]:
-        yield from ()
-        return op
-
-    def _range(
-        self, span: m.Span, limit: int | None, r: Level | None, timeout: Seconds | None
-    ) -> RangeWalk:
-        until = partial(self._until, timeout)
-
-        def get(full: bytes) -> Flow[Op]:
-            return (yield self._get_op(full, until(), r, None, None))
-
-        return RangeWalk(self._head, span, limit, self._r, self._options, until, get, moment)
+    def decode(self, key: Any, payload: bytes) -> bytes:
+        return payload
 
 
 class Delivered(NamedTuple):
@@ -99,7 +69,9 @@ class Observer(Caller):
         self.delivered = {key: Delivered() for key in keys if topic in (key, head)}
         self.errors = 0
         self.unheard: list[str] = []  # nodes whose responses are dropped
-        self._watcher = Watcher(Scope(world, head, number % 2), topic, None, TIMEOUT_MS)
+        calls = SimulatedCalls(world, Options(r=number % 2, timeout_ms=TIMEOUT_MS), Undecoded())
+        calls.group_prefix = head
+        self._watcher = Watcher(calls, topic, None, TIMEOUT_MS)
         self._flow: Steps | None = None
         self._in_flight: dict[Op, None] = {}
         self._finished: list[Op] = []

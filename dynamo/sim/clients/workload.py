@@ -24,7 +24,8 @@ from math import fsum
 from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
-from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op, QueueTicket
+from dynamo.client.protocol.op import Op, QueueTicket
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
@@ -345,7 +346,7 @@ class Client(Caller):
             m.Get,
             key,
             self.world.now_ms + self.habit.timeout_ms,
-            (levels.r, levels.pr, flags),
+            GetParams(levels.r, levels.pr, flags),
             tries=self.habit.tries,
             pin=self._pin(),
         )
@@ -450,15 +451,14 @@ class Client(Caller):
     ) -> Generator[list[Op], None, Put]:
         """Write over `known`, which is None if the client has not seen the key."""
         op, write, strict = self.prepare(key, known, mode, delete, body, levels)
-        op.tail = (*op.tail[:TAIL_FLAGS], op.flags | flags, *op.tail[TAIL_TTL_MS:])
+        op.params = op.params.with_flags(flags)
         yield [op]
         return self.on_written(op, write, strict)
 
     def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, Put]:
         """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
-        w, pw, flags, ttl_ms, payload = op.tail
-        op.tail = (w, pw, flags if delete else flags | m.PLAIN, ttl_ms, payload)
+        op.params = op.params.with_flags(0 if delete else m.PLAIN)
         op.place = QueueTicket()
         self._begun_over[write.uid] = op.context
         seen = write.past
@@ -523,12 +523,12 @@ class Client(Caller):
         elif habit.mortal and not delete and body is None and draw() < habit.mortal:
             ttl_ms = self.rng.choice((20, 300, 2_000))
             self.oracle.of(key).note_mortal(write)
-        tail = (levels.w, levels.pw, flags, ttl_ms, write.payload or b"")
+        params = PutParams(levels.w, levels.pw, flags, ttl_ms, write.payload or b"")
         op = Op(
             m.Put,
             key,
             world.now_ms + habit.timeout_ms,
-            tail,
+            params,
             mode=mode,
             context=context,
             tries=habit.tries,

@@ -13,7 +13,7 @@ from dynamo.client.calls.changes import said
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.protocol import outcomes
-from dynamo.client.protocol.op import TAIL_PAYLOAD, Op
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
@@ -87,13 +87,13 @@ def _begun(name: str, op: Op) -> str:
     if op.flags & m.DELETE:
         return f"{name}: delete ..."
     if op.flags & m.UPDATE:
-        return f"{name}: {'; '.join(said(op.tail[TAIL_PAYLOAD]))} ..."
+        return f"{name}: {'; '.join(said(op.params.payload))} ..."
     how = {m.BLIND: " blindly", m.AUTO: "", m.CAUSAL: " over what it read"}[op.mode]
     if op.flags & m.IF_SAME:
         how = " over what it read"
     elif op.flags & m.UNREAD:
         how = " keeping unread siblings"
-    return f"{name}: put {value_of(op.tail[TAIL_PAYLOAD])!r}{how} ..."
+    return f"{name}: put {value_of(op.params.payload)!r}{how} ..."
 
 
 def _ended(name: str, op: Op) -> str:

@@ -1,0 +1,306 @@
+"""What every call flow depends on: one bucket's settings, its client's state, and a clock.
+
+Nothing here performs I/O or reads the time by itself, so the simulator runs the same flows with its
+own driver, clock and codec.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+
+from dynamo.client import merge as merges
+from dynamo.client.calls.answers import Identical
+from dynamo.client.calls.batch import Flow, Key
+from dynamo.client.calls.ranges import RangeWalk, encoded
+from dynamo.client.calls.scan import Position, Walk
+from dynamo.client.causality.context_cache import ContextCache, SharedContexts, moment
+from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
+from dynamo.client.merge import Merge
+from dynamo.client.options import Level, Options, Seconds, level, seconds_ms
+from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.metrics import ClientMetrics
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, PutParams
+from dynamo.core.base import messages as m
+from dynamo.core.values.dvv import Context as Versions
+
+
+class ReadOptions(msgspec.Struct, frozen=True, gc=False):
+    """The unvalidated options of one read. None selects the bucket's default."""
+
+    r: Level | None = None
+    pr: Level | None = None
+    sloppy: bool | None = None
+    timeout: Seconds | None = None
+
+
+class WriteOptions(msgspec.Struct, frozen=True, gc=False):
+    """The unvalidated options of one write. None selects the bucket's default."""
+
+    w: Level | None = None
+    pw: Level | None = None
+    sloppy: bool | None = None
+    durable: bool | None = None
+    ttl: Seconds | None = None
+    timeout: Seconds | None = None
+
+
+DEFAULT_READ, DEFAULT_WRITE = ReadOptions(), WriteOptions()
+
+
+class CallClock(Protocol):
+    """The real or virtual time of a client, in milliseconds."""
+
+    def now_ms(self) -> int:
+        """Return the time on the monotonic clock that operations use."""
+
+    def until_ms(self, timeout_ms: int) -> int:
+        """Return the deadline of an operation that starts now."""
+
+    def wall_ms(self) -> int:
+        """Return the Unix time, for comparison with expiry times."""
+
+
+class ValueCoder(Protocol):
+    """Converts between values and payloads; see `encoding.codec`."""
+
+    def encode(self, key: Any, value: Any) -> bytes: ...
+    def decode(self, key: Any, payload: bytes) -> Any: ...
+
+
+class ContextCaches(Protocol):
+    """The causal contexts that a client's callers have seen; see `causality.callers`."""
+
+    common: SharedContexts
+
+    def memory(self) -> ContextCache:
+        """Return the current caller's cache."""
+
+
+class CallDriver(Protocol):
+    """The state of a client that its buckets share."""
+
+    @property
+    def callers(self) -> ContextCaches: ...
+    @property
+    def figures(self) -> ClientMetrics: ...
+    @property
+    def engine(self) -> Engine | None: ...
+
+    def run(self, flow: Flow[Any]) -> Any:
+        """Run a flow. The result is awaitable for an asyncio client."""
+
+
+class SessionCache(ContextCache):
+    """The contexts of a session, and the minimum version of each key; see `guarantees`."""
+
+    __slots__ = ()
+
+    floors: dict[bytes, Versions]
+
+    def fresh(self, full: bytes, op: Op) -> Flow[Op]:
+        """See `CallContext.fresh`."""
+        raise AssertionError("implemented by guarantees.Floors")
+
+
+class CallContext:
+    """Validates the arguments of calls on one bucket, and builds their operations."""
+
+    __slots__ = (
+        "callers",
+        "clock",
+        "coder",
+        "driver",
+        "group_prefix",
+        "merge",
+        "options",
+        "prefix",
+        "session",
+    )
+
+    def __init__(
+        self,
+        driver: CallDriver,
+        clock: CallClock,
+        options: Options,
+        coder: ValueCoder,
+        merge: Merge | None,
+        prefix: bytes,
+    ) -> None:
+        self.driver = driver
+        self.callers = driver.callers
+        self.clock = clock
+        self.options = options
+        self.coder = coder
+        self.merge = merge
+        self.prefix = prefix  # of the bucket's full keys: the length of its name, and the name
+        self.group_prefix = b""  # replaces `prefix` in the view of one group
+        self.session: SessionCache | None = None
+
+    @property
+    def bucket(self) -> str:
+        """The bucket's name."""
+        return self.prefix[1:].decode()
+
+    def context_cache(self) -> ContextCache:
+        """Return the current caller's context cache."""
+        return self.callers.memory() if self.session is None else self.session
+
+    def has_switched_ring(self) -> bool:
+        """Whether this client has ever switched to a recreated ring."""
+        engine = self.driver.engine  # a fake client has none
+        return engine is not None and engine.switches > 0
+
+    # --- arguments ----------------------------------------------------------------------------
+
+    def full_key(self, key: Key) -> bytes:
+        """Return the key with its bucket and group."""
+        if self.group_prefix:
+            return self.group_prefix + encoded(key)
+        if type(key) is bytes:
+            raw = key
+        elif isinstance(key, str):
+            try:
+                raw = key.encode()
+            except UnicodeEncodeError:
+                raise KeyInvalid(f"the key {key!r} cannot be encoded as UTF-8", key=key) from None
+        elif isinstance(key, bytes):
+            raw = bytes(key)
+        else:
+            raise WrongType(f"keys must be str or bytes, not {type(key).__name__}: {key!r:.40}")
+        if not raw:
+            raise KeyInvalid("the key must not be empty", key=key)
+        return self.prefix + raw
+
+    def deadline_ms(self, timeout: Seconds | None = None) -> int:
+        """Return the deadline of a call that starts now."""
+        if timeout is None:
+            return self.clock.until_ms(self.options.timeout_ms)
+        return self.clock.until_ms(seconds_ms("timeout", timeout))
+
+    def merge_function(self, merge: Merge | None = None) -> Merge:
+        """Return the most specific merge function: the call's, the bucket's or the client's."""
+        chosen = self.merge if merge is None else checked_merge(merge)
+        return chosen or merges.raise_
+
+    def _flags(self, sloppy: bool | None, durable: bool | None) -> int:
+        options = self.options
+        if sloppy is None:
+            sloppy = options.sloppy
+        elif type(sloppy) is not bool:
+            raise ConfigurationError(f"sloppy must be True or False, not {sloppy!r}")
+        if durable is None:
+            durable = options.durable
+        elif type(durable) is not bool:
+            raise ConfigurationError(f"durable must be True or False, not {durable!r}")
+        return (m.SLOPPY if sloppy else 0) | (m.DURABLE if durable else 0)
+
+    # --- gets and puts ------------------------------------------------------------------------
+
+    def get_op(self, full: bytes, until: int, read: ReadOptions = DEFAULT_READ) -> Op:
+        """Build a get."""
+        options = self.options
+        params = GetParams(
+            options.r if read.r is None else level("r", read.r),
+            options.pr if read.pr is None else level("pr", read.pr),
+            self._flags(read.sloppy, False),
+        )
+        return Op(m.Get, full, until, params, tries=options.tries)
+
+    def fresh(self, full: bytes, op: Op) -> Flow[Op]:
+        """Return the finished get `op`, or a retry of it if it is too stale for the session."""
+        if self.session is None:
+            return op
+        return (yield from self.session.fresh(full, op))
+
+    def decode_all(self, key: Key, values: list[Any]) -> list[Any]:
+        """Decode the values of a response."""
+        siblings = [self.coder.decode(key, value[m.VALUE_PAYLOAD]) for value in values]
+        return Identical(siblings) if isinstance(values, Identical) else siblings
+
+    def put_params(
+        self, write: WriteOptions = DEFAULT_WRITE, payload: bytes = b"", flags: int = 0
+    ) -> PutParams:
+        """Validate the options of a write, and fill in the bucket's defaults."""
+        options = self.options
+        return PutParams(
+            options.w if write.w is None else level("w", write.w),
+            options.pw if write.pw is None else level("pw", write.pw),
+            self._flags(write.sloppy, write.durable) | flags,
+            0 if write.ttl is None else seconds_ms("ttl", write.ttl),
+            payload,
+        )
+
+    def put_op(
+        self, full: bytes, until: int, params: PutParams, context: bytes, mode: int = m.CAUSAL
+    ) -> Op:
+        """Build a put."""
+        return Op(m.Put, full, until, params, mode, context, self.options.tries)
+
+    # --- scans and ranges ---------------------------------------------------------------------
+
+    def scan(
+        self, prefix: Key, after: str | None = None, r: Level | None = None, partial: bool = False
+    ) -> Walk:
+        """Start a scan of this bucket's keys that begin with `prefix`."""
+        if after is not None and not isinstance(after, str):
+            raise WrongType(f"after= must be a cursor string, not {type(after).__name__}")
+        if self.group_prefix and not isinstance(prefix, str | bytes):
+            raise WrongType(f"prefix must be str or bytes, not {type(prefix).__name__}")
+        match = (self.group_prefix or self.prefix) if prefix in ("", b"") else self.full_key(prefix)
+        return self.scan_full_keys(match, after or None, r, partial)
+
+    def scan_full_keys(
+        self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
+    ) -> Walk:
+        """Start a scan of all full keys that begin with `match`, whatever their bucket."""
+
+        def get(full: bytes, count: int | None) -> Op:
+            return self.get_op(full, self.deadline_ms(), ReadOptions(r if count is None else count))
+
+        return Walk(
+            match,
+            after,
+            self.options.r if r is None else level("r", r),
+            self.options,
+            until=self.deadline_ms,
+            get=get,
+            clock=moment,
+            partial=partial,
+        )
+
+    def range(self, span: m.Span, limit: int | None, read: ReadOptions) -> RangeWalk:
+        """Start a range read of this group."""
+        if not self.group_prefix:
+            raise WrongType(
+                "range() needs a group, because a bucket's other keys have no order",
+                hint="Use bucket.group(name).range(), or scan() for the whole bucket",
+            )
+
+        def get(full: bytes) -> Flow[Op]:
+            op = self.get_op(full, self.deadline_ms(read.timeout), read)
+            yield op
+            return (yield from self.fresh(full, op))
+
+        return RangeWalk(
+            self.group_prefix,
+            span,
+            limit,
+            self.options.r if read.r is None else level("r", read.r),
+            self.options,
+            until=partial(self.deadline_ms, read.timeout),
+            get=get,
+            clock=moment,
+            expected=[] if self.session is None else list(self.session.floors),
+        )
+
+
+def checked_merge(merge: Any) -> Merge | None:
+    """Validate a user's merge function, which may be None."""
+    if merge is not None and not callable(merge):
+        raise ConfigurationError(f"merge must be a function of a list of values, not {merge!r}")
+    chosen: Merge | None = merge
+    return chosen
