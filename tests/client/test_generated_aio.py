@@ -1,0 +1,12 @@
+"""The asyncio API is generated from the blocking one."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.generate_aio import TARGET, generate
+
+
+def test_the_generated_asyncio_api_is_current() -> None:
+    pytest.importorskip("ruff")
+    assert TARGET.read_text("utf-8") == generate(), "run `python -m tests.support.generate_aio`"
