@@ -16,17 +16,17 @@ from dynamo.client.formatting import duration_text, sides_text
 from dynamo.core.base import reports
 
 
-def inspect(connection: AdminConnection, found: Survey, full: bytes) -> KeyView:
+def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView:
     """Fetch and merge every responding node's version of a full key."""
-    replies = ask_those(connection, found, reports.KEY.about(full.hex()))
+    replies = ask_those(connection, survey, reports.KEY.about(full.hex()))
     # Releases before 0.4.0 reply to a grouped key with an error.
     answers = {name: reply for name, reply in replies.items() if "owners" in reply}
     if not answers:
         raise Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
-    peers = {name: answer["peers"] for name, answer in found.answers.items()}
-    return key_view.view_of(answers, found.states(), peers, int(time.time() * 1000))
+    peers = {name: answer["peers"] for name, answer in survey.answers.items()}
+    return key_view.view_of(answers, survey.states(), peers, int(time.time() * 1000))
 
 
 def role(holding: Holding) -> str:
@@ -51,8 +51,8 @@ def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
         paragraphs.insert(0, f"Network partition: {sides_text(sides)}.")
     if view.tombstone is not None and not view.siblings:
         paragraphs.append(_tombstone_text(view.tombstone))
-    if view.bucket is not None and (said := describe_properties(view.bucket)):
-        paragraphs.append(f"Bucket properties: {said}.")
+    if view.bucket is not None and (properties := describe_properties(view.bucket)):
+        paragraphs.append(f"Bucket properties: {properties}.")
     if view.equal_ms is not None:
         ago = duration_text(view.equal_ms / 1000)
         paragraphs.append(

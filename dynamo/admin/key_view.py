@@ -176,10 +176,10 @@ def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
     """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
-        said = [
+        ages_ms = [
             answers[x].get("equal_ms", {}).get(y) for x, y in permutations(pair) if x in answers
         ]
-        known = [ms for ms in said if ms is not None]
+        known = [ms for ms in ages_ms if ms is not None]
         if not known:
             return None
         oldest = max(oldest or 0, min(known))
@@ -188,9 +188,9 @@ def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
 
 def _tombstone(answers: Answers) -> Tombstone | None:
     """Return the tombstone, preferring the report of the node that purges the partition."""
-    said = [found for answer in answers.values() if (found := answer.get("deleted"))]
-    said.sort(key=lambda found: not found["clears"])
-    return Tombstone(said[0]["since_wall_ms"], said[0]["why"]) if said else None
+    tombstones = [tombstone for answer in answers.values() if (tombstone := answer.get("deleted"))]
+    tombstones.sort(key=lambda tombstone: not tombstone["clears"])
+    return Tombstone(tombstones[0]["since_wall_ms"], tombstones[0]["why"]) if tombstones else None
 
 
 # --- objects ------------------------------------------------------------------------------------
@@ -226,14 +226,14 @@ def _current(objects: list[reports.StoredObject]) -> list[Value]:
     dead_puts = {everything[dot]["put_id"] for dot in superseded}
     if any(value["put_id"] not in dead_puts for value in alive.values()):  # D5
         alive = {d: value for d, value in alive.items() if value["put_id"] not in dead_puts}
-    found: dict[str, Value] = {}
+    by_put_id: dict[str, Value] = {}
     for dot, value in sorted(alive.items()):
-        if value["put_id"] in found:
-            found[value["put_id"]].dots.append(dot)
+        if value["put_id"] in by_put_id:
+            by_put_id[value["put_id"]].dots.append(dot)
         else:
-            found[value["put_id"]] = _value(dot, value)
+            by_put_id[value["put_id"]] = _value(dot, value)
     # The order in which a get shows them, so that numbers are those of `resolve --pick`.
-    return sorted(found.values(), key=lambda value: (-value.stamp_ms, value.put_id))
+    return sorted(by_put_id.values(), key=lambda value: (-value.stamp_ms, value.put_id))
 
 
 def _value(dot: Dot, value: reports.Value) -> Value:
@@ -262,18 +262,18 @@ def _minters(answers: Answers, names: list[str]) -> dict[str, str]:
     Each node identifies its own actors. If exactly one node did not respond, the remaining actors
     are attributed to it.
     """
-    found: dict[str, str] = {}
+    coordinators: dict[str, str] = {}
     actors: dict[str, None] = {}
     for name, answer in answers.items():
         for obj in _objects(answer):
             for entry in obj["entries"]:
                 actors[entry["actor"]] = None
                 if entry["minted_here"]:
-                    found[entry["actor"]] = name
+                    coordinators[entry["actor"]] = name
     silent = [name for name in names if name not in answers]
     if len(silent) == 1:
-        return {actor: found.get(actor, silent[0]) for actor in actors}
-    return found
+        return {actor: coordinators.get(actor, silent[0]) for actor in actors}
+    return coordinators
 
 
 # --- nodes --------------------------------------------------------------------------------------

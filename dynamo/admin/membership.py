@@ -49,12 +49,12 @@ class Membership:
     @property
     def outside(self) -> list[str]:
         """Nodes that the ring has discovered but that have not joined it."""
-        found = [
+        names = [
             name
             for name, member in self.members.items()
             if member["status"] == "out" or member.get("can_rejoin")
         ]
-        return sorted(found, key=natural_order)
+        return sorted(names, key=natural_order)
 
     def sides(self, exact: bool = False) -> list[list[str]]:
         """Group responding nodes by ring state hash, largest group first.
@@ -128,13 +128,13 @@ class Membership:
 
     def changes(self) -> list[str]:
         """Describe any transfers in progress or disagreement on the ring state."""
-        found = []
+        descriptions = []
         if text := self.change_text():
-            found.append(text)
+            descriptions.append(text)
         sides = self.sides()
         if len(sides) > 1 and not self.moving:
-            found.append(f"nodes disagree on the ring state: {sides_text(sides)}")
-        return found
+            descriptions.append(f"nodes disagree on the ring state: {sides_text(sides)}")
+        return descriptions
 
     def changing_nodes(self) -> tuple[str, ...]:
         """Return the nodes that `changes` is about."""
@@ -144,21 +144,21 @@ class Membership:
 
     def refusals(self) -> dict[str, str]:
         """Describe the responding members that refuse client requests, by name."""
-        found = {}
+        reasons = {}
         for name, view in self.views.items():
             if not view.get("closed") or self.wish(name) in (*GONE, NOT_JOINED):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
             if own == "out":  # gossip has not yet brought the commit to this node
-                found[name] = f"{name} has not yet learned that it has joined the ring"
+                reasons[name] = f"{name} has not yet learned that it has joined the ring"
             else:
-                found[name] = f"{name} refuses requests: {view['closed']}"
-        return found
+                reasons[name] = f"{name} refuses requests: {view['closed']}"
+        return reasons
 
 
-def membership(connection: AdminConnection, found: Survey) -> Membership:
+def membership(connection: AdminConnection, survey: Survey) -> Membership:
     """Fetch membership from all responding nodes, and ownership and tasks from the first."""
-    nodes = {name: found.ring.nodes[name] for name in found.answers}
+    nodes = {name: survey.ring.nodes[name] for name in survey.answers}
     views = (
         connection.transport.status(nodes, reports.MEMBERS, connection.query_timeout)
         if nodes
@@ -175,12 +175,12 @@ def membership(connection: AdminConnection, found: Survey) -> Membership:
     return Membership(ordered, table, tasks["tasks"] if tasks else [])
 
 
-def as_json(known: Membership) -> dict[str, Any]:
+def as_json(membership: Membership) -> dict[str, Any]:
     """Return the membership section of the --json output of `status` and `health`."""
     return {
-        "views": known.sides(),
-        "moving": len(known.moving),
-        "tasks": [task["task"] for task in known.running],
-        "staged": known.staged,
-        "outside": known.outside,
+        "views": membership.sides(),
+        "moving": len(membership.moving),
+        "tasks": [task["task"] for task in membership.running],
+        "staged": membership.staged,
+        "outside": membership.outside,
     }

@@ -124,7 +124,7 @@ def from_node(text: str) -> str:
 
     Each command must extend to a punctuation mark or to the end of the text.
     """
-    return _EMBEDDED.sub(lambda found: command(found[1]), text)
+    return _EMBEDDED.sub(lambda match: command(match[1]), text)
 
 
 def in_error(text: str) -> str:

@@ -110,9 +110,9 @@ class Survey(NamedTuple):
             return "up" if answered else "down"
         if name in self.locked_out:
             return "down"
-        said = max(STATES, key=lambda state: votes[state])
+        majority = max(STATES, key=lambda state: votes[state])
         # It answered nobody here, though its peers have heard it lately.
-        return "suspect" if said == "up" and not answered else said
+        return "suspect" if majority == "up" and not answered else majority
 
     def heard(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
@@ -142,10 +142,12 @@ class Survey(NamedTuple):
 
     def deleted(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
-        said = [answer["deleted"] for answer in self.answers.values() if answer.get("deleted")]
-        since_ms = min((each["since_wall_ms"] for each in said if each["keys"]), default=0)
-        kept = {name: why for each in said for name, why in each["kept_by"].items()}
-        return sum(each["keys"] for each in said), since_ms, dict(sorted(kept.items()))
+        tombstones = [
+            answer["deleted"] for answer in self.answers.values() if answer.get("deleted")
+        ]
+        since_ms = min((each["since_wall_ms"] for each in tombstones if each["keys"]), default=0)
+        kept = {name: why for each in tombstones for name, why in each["kept_by"].items()}
+        return sum(each["keys"] for each in tombstones), since_ms, dict(sorted(kept.items()))
 
     def version(self, name: str) -> str | None:
         """Return a node's version, or None if it did not respond."""
@@ -166,10 +168,12 @@ class Survey(NamedTuple):
 
     def twins(self) -> list[DuplicateProcess]:
         """Return the duplicate processes that use a member's name."""
-        said = [(answer["node"], address) for address, answer in self.others.items()]
+        processes = [(answer["node"], address) for address, answer in self.others.items()]
         for answer in self.answers.values():
-            told = (answer.get("duplicates") or {}).items()
-            said += [(name, address) for name, addresses in told for address in addresses]
+            duplicates = (answer.get("duplicates") or {}).items()
+            processes += [
+                (name, address) for name, addresses in duplicates for address in addresses
+            ]
         return [
             DuplicateProcess(
                 name,
@@ -177,7 +181,7 @@ class Survey(NamedTuple):
                 address,
                 self.others[address].get("taken_alone") if address in self.others else None,
             )
-            for name, address in sorted({*said})
+            for name, address in sorted({*processes})
         ]
 
     @property
@@ -188,13 +192,13 @@ class Survey(NamedTuple):
     @property
     def set_aside(self) -> dict[str, tuple[int, str]]:
         """Each node's count of keys held for review, and its address. Includes removed nodes."""
-        found = {}
+        by_node = {}
         for name, answer in self.answers.items():
             if keys := answer.get("set_aside"):
-                found[name] = (int(keys), str(self.ring.nodes[name]))
-            for other, told in (answer.get("set_aside_by_removed") or {}).items():
-                found[other] = (int(told["keys"]), str(told["address"]))
-        return {name: found[name] for name in sorted(found, key=natural_order)}
+                by_node[name] = (int(keys), str(self.ring.nodes[name]))
+            for other, removed in (answer.get("set_aside_by_removed") or {}).items():
+                by_node[other] = (int(removed["keys"]), str(removed["address"]))
+        return {name: by_node[name] for name in sorted(by_node, key=natural_order)}
 
     @property
     def full(self) -> list[str]:
@@ -266,37 +270,39 @@ def survey(connection: AdminConnection) -> Survey:
         nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
     )
     first = min(FIRST_ROUND_S, connection.query_timeout)
-    found = _with_answers(connection, Survey(ring, {}), ring.nodes, first)
+    ring_survey = _with_answers(connection, Survey(ring, {}), ring.nodes, first)
     late = {
         name: ring.nodes[name]
-        for name in found.silent
-        if not found.answers or found.state(name) != "down"
+        for name in ring_survey.silent
+        if not ring_survey.answers or ring_survey.state(name) != "down"
     }
     if late and connection.query_timeout > first:
-        found = _with_answers(connection, found, late, connection.query_timeout - first)
+        ring_survey = _with_answers(connection, ring_survey, late, connection.query_timeout - first)
     # In the order of names, whoever was quickest.
-    ordered = {name: found.answers[name] for name in ring.nodes if name in found.answers}
-    for name in found.locked_out:
+    ordered = {
+        name: ring_survey.answers[name] for name in ring.nodes if name in ring_survey.answers
+    }
+    for name in ring_survey.locked_out:
         if name in ordered:  # it considers all nodes down, which is not a network partition
             ordered[name]["peers"] = {}
-    return _beside(connection, found._replace(answers=ordered))
+    return _beside(connection, ring_survey._replace(answers=ordered))
 
 
 def _with_answers(
-    connection: AdminConnection, found: Survey, nodes: dict[str, Address], wait_s: float
+    connection: AdminConnection, survey: Survey, nodes: dict[str, Address], wait_s: float
 ) -> Survey:
     """Add the status and clock offsets of these nodes to a survey."""
     asked_s, began_s = time.time(), time.monotonic()
     answers = connection.transport.status(nodes, reports.STATUS, wait_s)
     clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in answers.items() if x.get("wall_ms")}
-    return found._replace(
-        answers=found.answers | answers,
-        clocks=found.clocks | clocks,
-        asking_s=max(found.asking_s, time.monotonic() - began_s),
+    return survey._replace(
+        answers=survey.answers | answers,
+        clocks=survey.clocks | clocks,
+        asking_s=max(survey.asking_s, time.monotonic() - began_s),
     )
 
 
-def _beside(connection: AdminConnection, found: Survey) -> Survey:
+def _beside(connection: AdminConnection, survey: Survey) -> Survey:
     """Query duplicate processes and separate them from the real members.
 
     A duplicate lists itself in the ring, but its status gives the real member's address.
@@ -308,44 +314,47 @@ def _beside(connection: AdminConnection, found: Survey) -> Survey:
         return Address(host, int(port))
 
     wait_s = min(FIRST_ROUND_S, connection.query_timeout)
-    ring, answers = found.ring, found.answers
+    ring, answers = survey.ring, survey.answers
     others = {str(ring.nodes[n]): x for n, x in answers.items() if x.get("duplicate_of")}
     if others:
         real = {x["node"]: at(x["duplicate_of"]) for x in others.values()}
         ring = ring._replace(nodes=ring.nodes | real)
-        clocks = {name: ahead_s for name, ahead_s in found.clocks.items() if name not in real}
-        found = found._replace(clocks=clocks)
-        told = {name: answer for name, answer in answers.items() if name not in real}
-        told |= connection.transport.status(real, reports.STATUS, wait_s)
-        answers = {name: told[name] for name in ring.nodes if name in told}
+        clocks = {name: ahead_s for name, ahead_s in survey.clocks.items() if name not in real}
+        survey = survey._replace(clocks=clocks)
+        members = {name: answer for name, answer in answers.items() if name not in real}
+        members |= connection.transport.status(real, reports.STATUS, wait_s)
+        answers = {name: members[name] for name in ring.nodes if name in members}
     known = {*others, *map(str, ring.nodes.values())}
-    asked = [*connection.seeds(), *(twin.address for twin in Survey(ring, answers).twins())]
+    asked = [
+        *connection.seeds(),
+        *(duplicate.address for duplicate in Survey(ring, answers).twins()),
+    ]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
         more = connection.transport.status(unknown, reports.STATUS, wait_s)
         others |= {text: answer for text, answer in more.items() if answer.get("duplicate_of")}
-    return found._replace(ring=ring, answers=answers, others=others)
+    return survey._replace(ring=ring, answers=answers, others=others)
 
 
 def ask_those(
-    connection: AdminConnection, found: Survey, what: reports.Query[reports.Reply]
+    connection: AdminConnection, survey: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query to the members that responded to the survey."""
-    nodes = {name: found.ring.nodes[name] for name in found.answers}
+    nodes = {name: survey.ring.nodes[name] for name in survey.answers}
     answers = connection.transport.status(nodes, what, connection.query_timeout)
     return {name: answers[name] for name in nodes if name in answers}
 
 
-def runs(found: Survey) -> str:
+def runs(survey: Survey) -> str:
     """Describe which nodes run which version."""
-    versions = found.versions()
-    if len(versions) == 1 and len(found.answers) > 1:
-        return f"all {len(found.answers)} responding nodes run {next(iter(versions))}"
-    told = [
+    versions = survey.versions()
+    if len(versions) == 1 and len(survey.answers) > 1:
+        return f"all {len(survey.answers)} responding nodes run {next(iter(versions))}"
+    phrases = [
         f"{join_words(names)} {'runs' if len(names) == 1 else 'run'} {version}"
         for version, names in versions.items()
     ]
-    return "; ".join(told) or "no node responded"
+    return "; ".join(phrases) or "no node responded"
 
 
 # --- shared messages ------------------------------------------------------------------------------

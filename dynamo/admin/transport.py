@@ -208,7 +208,7 @@ class AdminTransport:
     ) -> dict[str, _Response]:
         sockets: dict[zmq.Socket[bytes], str] = {}
         left = {name: str(address) for name, address in nodes.items()}  # not connected yet
-        found: dict[str, _Response] = {}
+        responses: dict[str, _Response] = {}
         poller, deadline = zmq.Poller(), time.monotonic() + timeout
         try:
             while True:
@@ -220,13 +220,13 @@ class AdminTransport:
                         socket.send(_frame(messages[name], self._tag))
                 may_come = len(sockets) + len(left)
                 left_ms = int((deadline - time.monotonic()) * 1000)
-                own = sum(self._tag in (b"", response.tag) for response in found.values())
-                if own >= (enough or may_come) or len(found) >= may_come or left_ms <= 0:
-                    if found and not own and self.pin is not None:
-                        raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in found)))
-                    return found
+                own = sum(self._tag in (b"", response.tag) for response in responses.values())
+                if own >= (enough or may_come) or len(responses) >= may_come or left_ms <= 0:
+                    if responses and not own and self.pin is not None:
+                        raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in responses)))
+                    return responses
                 ready = poller.poll(min(left_ms, NAMES_MS) if left else left_ms)
-                found |= _read([socket for socket, _ in ready], sockets)
+                responses |= _read([socket for socket, _ in ready], sockets)
         finally:
             for socket in sockets:
                 socket.close(linger=0)
@@ -267,16 +267,16 @@ def _frame(message: Message, pinned: bytes) -> bytes:
 
 def _places(left: dict[str, str]) -> dict[str, str]:
     """Remove the finished lookups from `left` and return their addresses ("" if not found)."""
-    known = {}
+    resolved = {}
     for name, address in list(left.items()):
         place, done = address, True
         if is_name(address):
             lead = shared().look(address, NAMES_AGE_MS)
             place, done = lead.place, lead.done
         if done:
-            known[name] = place
+            resolved[name] = place
             del left[name]
-    return known
+    return resolved
 
 
 def _why_not(answer: Message) -> str:
@@ -286,7 +286,7 @@ def _why_not(answer: Message) -> str:
 def _read(
     ready: list[zmq.Socket[bytes]], sockets: Mapping[zmq.Socket[bytes], str]
 ) -> dict[str, _Response]:
-    found: dict[str, _Response] = {}
+    responses: dict[str, _Response] = {}
     for socket in ready:
         frame = socket.recv()
         try:
@@ -297,5 +297,5 @@ def _read(
         if answers and isinstance(answers[0], m.OtherRing):
             tag = answers.pop(0).tag
         if answers and isinstance(answers[0], m.Answer) and answers[0].req == REQ:
-            found[sockets[socket]] = _Response(answers[0], tag)
-    return found
+            responses[sockets[socket]] = _Response(answers[0], tag)
+    return responses

@@ -86,19 +86,19 @@ def demo(
         os.environ.pop("DYNAMO_KEY", None)  # the demo's ring has no authentication
         shell.say("Starting five nodes ...")
         wait = partial(announce_and_wait, shell)
-        held, last = play.web(loaded, path, _program(), port or 0, wait)
-        shell.say(last)
-        return exits.OK if held else exits.FAILED
+        passed, summary = play.web(loaded, path, _program(), port or 0, wait)
+        shell.say(summary)
+        return exits.OK if passed else exits.FAILED
     if script or shell.json or not _terminal():
         timeout = CONVERGE_S if shell.timeout is None else shell.timeout
-        held, facts = play.script(loaded, path, timeout, None if shell.json else shell.print)
+        passed, results = play.script(loaded, path, timeout, None if shell.json else shell.print)
         if shell.json:
-            shell.emit(facts)
-        return exits.OK if held else exits.FAILED
+            shell.emit(results)
+        return exits.OK if passed else exits.FAILED
     shell.print("Starting five nodes ...")
-    held, last = play.live(loaded, path, _program())
-    shell.print(last)
-    return exits.OK if held else exits.FAILED
+    passed, summary = play.live(loaded, path, _program())
+    shell.print(summary)
+    return exits.OK if passed else exits.FAILED
 
 
 def _terminal() -> bool:

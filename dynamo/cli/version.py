@@ -25,30 +25,30 @@ def version(shell: Shell) -> None:
     from dynamo.core.version import VERSION
     from dynamo.server.metrics import build
 
-    found = {
+    program = {
         "version": VERSION,
         "build": build(),
         "format": _format(),
         "protocol": PROTOCOL,
         "python": platform.python_version(),
     }
-    ring = _ring(shell)
+    survey = _ring(shell)
     if shell.json:
-        told = ring and {name: ring.version(name) for name in ring.ring.nodes}
-        shell.emit(found | {"nodes": told})
+        node_versions = survey and {name: survey.version(name) for name in survey.ring.nodes}
+        shell.emit(program | {"nodes": node_versions})
         return
-    kept = f"storage format {found['format']}" if found["format"] else "no storage"
+    storage = f"storage format {program['format']}" if program["format"] else "no storage"
     shell.print(
-        f"dynamo {VERSION} (build {found['build']}), {kept}, protocol {PROTOCOL}, "
-        f"Python {found['python']}"
+        f"dynamo {VERSION} (build {program['build']}), {storage}, protocol {PROTOCOL}, "
+        f"Python {program['python']}"
     )
-    if not found["format"]:
+    if not program["format"]:
         shell.print(
             "Disk storage requires rocksdict, which is not installed. Clients do not need it."
         )
-    if ring is not None:
-        silent = f"; {join_words(ring.silent)}: no response" if ring.silent else ""
-        shell.print(escaped(f"Ring {ring.ring.cluster}: {runs(ring)}{silent}"))
+    if survey is not None:
+        silent = f"; {join_words(survey.silent)}: no response" if survey.silent else ""
+        shell.print(escaped(f"Ring {survey.ring.cluster}: {runs(survey)}{silent}"))
 
 
 def _format() -> int | None:

@@ -28,14 +28,14 @@ class Buckets:
         self._counted_s = 0.0
         self._error = ""
 
-    def state(self, found: Survey, count: bool) -> dict[str, object]:
+    def state(self, survey: Survey, count: bool) -> dict[str, object]:
         """Return the buckets, largest first. `count` starts a new count."""
-        small = sum(answer["keys"] for answer in found.answers.values()) <= AUTO_COUNT_ROWS_MAX
+        small = sum(answer["keys"] for answer in survey.answers.values()) <= AUTO_COUNT_ROWS_MAX
         due = small and time.time() - self._counted_s > AUTO_COUNT_S
         if (count or due) and self._counting.acquire(blocking=False):
             threading.Thread(target=self._count, name="count", daemon=True).start()
         replies = self._connection.transport.status(
-            found.ring.nodes, reports.BUCKETS, self._connection.query_timeout, 1
+            survey.ring.nodes, reports.BUCKETS, self._connection.query_timeout, 1
         )
         properties = {
             bytes.fromhex(bucket["bucket"]): describe_properties(bucket)

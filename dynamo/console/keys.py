@@ -31,7 +31,7 @@ PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
 SEARCH_S = 3.0
 
 
-def _full_key(found: Survey, bucket: str, group: str, key: str) -> bytes:
+def _full_key(survey: Survey, bucket: str, group: str, key: str) -> bytes:
     """Encode a key and an optional group, which are in the syntax of the command line."""
     try:
         full = encode_key(bucket, parse_key(group or key))
@@ -42,7 +42,7 @@ def _full_key(found: Survey, bucket: str, group: str, key: str) -> bytes:
             full = groups.prefix(name, raw) + sort_keys.encode(parse_sort_key(key))
     except ValueError as error:
         raise KeyInvalid(str(error), key=key) from error
-    limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in found.answers.values())
+    limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in survey.answers.values())
     if 0 < limit < groups.key_bytes(full):
         raise KeyInvalid(f"the key is longer than {limit:,} bytes", key=key)
     return full
@@ -60,7 +60,7 @@ def _entry(full: bytes) -> dict[str, str]:
 
 
 def list_keys(
-    connection: AdminConnection, found: Survey, bucket: str, prefix: str, after: str
+    connection: AdminConnection, survey: Survey, bucket: str, prefix: str, after: str
 ) -> dict[str, object]:
     """List the next keys for which any responding replica has a value.
 
@@ -68,18 +68,18 @@ def list_keys(
     is about to inspect. It also returns in time when few keys match. Pages may overlap.
     """
     head = ring.full_key(bucket_name("bucket", bucket).encode(), b"")
-    match = _full_key(found, bucket, "", prefix) if prefix else head
+    match = _full_key(survey, bucket, "", prefix) if prefix else head
     partition, start = from_cursor(after, match)[1] if after else (0, b"")
-    partitions, deadline = found.ring.partitions, time.monotonic() + SEARCH_S
+    partitions, deadline = survey.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()
     skipped, window = 0, 1
-    seeds = ",".join(str(found.ring.nodes[name]) for name in found.answers)
+    seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.answers)
     with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
         while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
             starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
                 partition: start
             }
-            for pages in _pages(Raw(client), found, match, starts, connection.query_timeout):
+            for pages in _pages(Raw(client), survey, match, starts, connection.query_timeout):
                 skipped += not pages
                 keys.update(key for page in pages for key in page.keys)
                 start = min((page.upto for page in pages if page.upto), default=b"")
@@ -98,14 +98,14 @@ def list_keys(
 
 
 def _pages(
-    raw: Raw, found: Survey, match: bytes, starts: dict[int, bytes], timeout_s: float
+    raw: Raw, survey: Survey, match: bytes, starts: dict[int, bytes], timeout_s: float
 ) -> list[list[m.ScanIs]]:
     """For each partition in `starts`, request one page from each of its live replicas."""
     pages: dict[int, list[m.ScanIs]] = {partition: [] for partition in starts}
     denials: list[AccessDenied] = []
 
     def request(partition: int, node: str) -> Flow[m.ScanIs]:
-        fields = (partition, found.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1)
+        fields = (partition, survey.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1)
         op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
         yield op
         page: m.ScanIs = answered(op)
@@ -120,8 +120,8 @@ def _pages(
     live = [
         (partition, node)
         for partition in starts
-        for node in found.ring.owners[partition]
-        if node in found.answers
+        for node in survey.ring.owners[partition]
+        if node in survey.answers
     ]
     raw.stream(((partition, request(partition, node)) for partition, node in live), collect)
     if denials:
@@ -130,11 +130,11 @@ def _pages(
 
 
 def inspect(
-    connection: AdminConnection, found: Survey, bucket: str, group: str, key: str
+    connection: AdminConnection, survey: Survey, bucket: str, group: str, key: str
 ) -> dict[str, object]:
     """Return what `dynamo explain` shows."""
-    full = _full_key(found, bucket, group, key)
-    view = explain.inspect(connection, found, full)
+    full = _full_key(survey, bucket, group, key)
+    view = explain.inspect(connection, survey, full)
     replicas = [holding for holding in view.holdings if holding.is_owner]
     return {
         "label": _entry(full)["label"],
@@ -143,7 +143,7 @@ def inspect(
         "partition": view.partition,
         "values": [_value(view, value) for value in view.values],
         "nodes": [_holding(view, holding) for holding in view.holdings if holding.role],
-        "notes": [note for note in explain.notes(view, found.sides()) if note],
+        "notes": [note for note in explain.notes(view, survey.sides()) if note],
         "next": explain.next_step(view, key, bucket=bucket, group=group or None).splitlines()[0],
     }
 

@@ -55,14 +55,14 @@ class Monitor:
     def _poll(self) -> None:
         """Query all nodes and publish the result."""
         facts = collect_all(self.connection)
-        if not facts.found.answers:
-            raise self.connection.unreachable(map(str, facts.found.ring.nodes.values()))
+        if not facts.survey.answers:
+            raise self.connection.unreachable(map(str, facts.survey.ring.nodes.values()))
         now_s, current = time.time(), problems(facts)
         with self._lock:
             self._history.record(now_s, facts.metrics)
-            self._timeline.record(now_s, facts.found, current)
+            self._timeline.record(now_s, facts.survey, current)
             self._snapshot = snapshot(facts, current, self._history.latest)
-            self.survey, self._updated_s, self._error = facts.found, now_s, ""
+            self.survey, self._updated_s, self._error = facts.survey, now_s, ""
 
     def _run(self) -> None:
         cpu_s = 0.0

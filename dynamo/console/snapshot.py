@@ -37,7 +37,7 @@ def problems(facts: Facts) -> list[Problem]:
     result = []
     for check, findings in checks.findings(facts).items():
         for finding in findings:
-            nodes = tuple(name for name in finding.nodes if name in facts.found.ring.nodes)
+            nodes = tuple(name for name in finding.nodes if name in facts.survey.ring.nodes)
             result.append(Problem(check, nodes, finding))
     return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
 
@@ -46,41 +46,41 @@ def snapshot(
     facts: Facts, current: list[Problem], metrics: Mapping[str, Point]
 ) -> dict[str, object]:
     """Return the output of `dynamo status --json`, extended with what the page draws."""
-    found = facts.found
-    result = status_json(found, facts.known, verdict(facts))
+    survey = facts.survey
+    result = status_json(survey, facts.membership, verdict(facts))
     for node in result["nodes"]:
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     return result | {
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.fine} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
-        "away": found.away,
-        "under_replicated": len(found.partitions_below(found.ring.n)),
+        "away": survey.away,
+        "under_replicated": len(survey.partitions_below(survey.ring.n)),
         "segments": _segments(facts),
         "transfers": list(islice(transfer_rows(facts.transfers), TRANSFERS_MAX)),
-        "matrix": _matrix(found, current),
+        "matrix": _matrix(survey, current),
     }
 
 
 def _segments(facts: Facts) -> list[dict[str, object]]:
     """Divide the ring into segments of `count` partitions that have the same replicas."""
-    moving = set(facts.known.moving)
+    moving = set(facts.membership.moving)
     partitions = [
-        (owners, partition in moving) for partition, owners in enumerate(facts.found.ring.owners)
+        (owners, partition in moving) for partition, owners in enumerate(facts.survey.ring.owners)
     ]
     runs = sorted(Counter(partitions).items(), key=lambda run: [*map(natural_order, run[0][0])])
     return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]
 
 
-def _matrix(found: Survey, current: list[Problem]) -> dict[str, object]:
+def _matrix(survey: Survey, current: list[Problem]) -> dict[str, object]:
     """Return the cells of `dynamo links`. In a large ring, nodes with findings are preferred."""
-    preferred = dict.fromkeys([*(name for x in current for name in x.nodes), *found.ring.nodes])
+    preferred = dict.fromkeys([*(name for x in current for name in x.nodes), *survey.ring.nodes])
     names = sorted(islice(preferred, MATRIX_NODES_MAX), key=natural_order)
-    rows = [[_cell(found, source, target) for target in names] for source in names]
+    rows = [[_cell(survey, source, target) for target in names] for source in names]
     return {"nodes": names, "rows": rows, "slow_ms": SLOW_MS}
 
 
-def _cell(found: Survey, source: str, target: str) -> tuple[str, str]:
+def _cell(survey: Survey, source: str, target: str) -> tuple[str, str]:
     """Return a link's text and CSS class."""
-    link = link_summary(found, source, target)
+    link = link_summary(survey, source, target)
     return link.text, "warn" if link.ms >= SLOW_MS else LINK_CLASSES.get(link.state, "warn")

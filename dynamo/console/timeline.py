@@ -40,19 +40,19 @@ class Timeline:
             self.events.append(Event(now_s, "bad", "Lost contact with the ring"))
         self._lost = True
 
-    def record(self, now_s: float, found: Survey, problems: list[Problem]) -> None:
+    def record(self, now_s: float, survey: Survey, problems: list[Problem]) -> None:
         """Record a poll that succeeded."""
         if self._lost:
             self.events.append(Event(now_s, "good", "Reconnected to the ring"))
         self._lost = False
-        self._members(now_s, found)
+        self._members(now_s, survey)
         self._problems(now_s, problems)
 
-    def _members(self, now_s: float, found: Survey) -> None:
+    def _members(self, now_s: float, survey: Survey) -> None:
         before = self._uptimes_ms
         after = self._uptimes_ms = {
-            name: found.answers[name]["up_ms"] if name in found.answers else before.get(name, 0)
-            for name in found.ring.nodes
+            name: survey.answers[name]["up_ms"] if name in survey.answers else before.get(name, 0)
+            for name in survey.ring.nodes
         }
         if not before:
             text = f"Started monitoring {plural(len(after), 'node')}"

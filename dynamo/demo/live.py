@@ -135,13 +135,13 @@ class Director:
     def last_words(self, path: Path | None) -> tuple[bool, str]:
         """Return whether all checks passed, and the summary to print on exit."""
         counts = self._stage.traffic.counts()
-        held = not counts.wrong and not self._lost
+        passed = not counts.wrong and not self._lost
         text = f"{counts.writes:,} writes were acknowledged; " + (
-            "no verified write was lost." if held else "SOME WERE LOST."
+            "no verified write was lost." if passed else "SOME WERE LOST."
         )
         if path is None:
-            return held, f"{text} The nodes were stopped and their data deleted."
-        return held, f"{text} To reopen this ring, run: {self._program} demo --path {path}"
+            return passed, f"{text} The nodes were stopped and their data deleted."
+        return passed, f"{text} To reopen this ring, run: {self._program} demo --path {path}"
 
     def _node(self, name: str) -> NodeScene:
         states = self._states

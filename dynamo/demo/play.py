@@ -29,8 +29,8 @@ def script(
             story.play()
         except DynamoError as error:
             teller.claim(False, str(error))
-    held = not teller.broken
-    if held:
+    passed = not teller.broken
+    if passed:
         teller.say("All checks passed: no write was lost to the node crash or network partition.")
     else:
         teller.say('THE DEMO FAILED: see the lines marked with "!".', "!")
@@ -39,8 +39,8 @@ def script(
         if path is None
         else f"The nodes were stopped. To reopen this ring, run: dynamo demo --path {path}"
     )
-    facts = {"held": held, "seconds": round(teller.seconds, 1), **story.facts}
-    return held, facts | {"broken": teller.broken}
+    results = {"held": passed, "seconds": round(teller.seconds, 1), **story.facts}
+    return passed, results | {"broken": teller.broken}
 
 
 def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records) -> Stage:

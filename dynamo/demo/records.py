@@ -92,19 +92,19 @@ def _parsed(line: str) -> Row:
 
 
 def _by_key(rows: Iterable[Row]) -> dict[str, City]:
-    found: dict[str, City] = {}
+    cities: dict[str, City] = {}
     for number, name, country, population, latitude, longitude, timezone in rows:
         key = f"{country}/{name}"
-        if key in found:
+        if key in cities:
             key = f"{key}/{number}"
-        found[key] = {
+        cities[key] = {
             "name": name,
             "country": country,
             "population": population,
             "position": [latitude, longitude],
             "timezone": timezone,
         }
-    return found
+    return cities
 
 
 def batches(cities: dict[str, City], size: int, start: int = 0) -> Iterator[dict[str, City]]:

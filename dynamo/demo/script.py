@@ -68,10 +68,10 @@ class Story:
         stage: Stage,
         teller: Teller,
         timeout: float,
-        held: Callable[[], AbstractContextManager[None]] = nullcontext,
+        defer_signals: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        """`held` defers signals while a node is starting."""
-        self._held = held
+        """`defer_signals` defers signals while a node is starting."""
+        self._held = defer_signals
         self._stage = stage
         self._teller = teller
         self._timeout = timeout
@@ -109,15 +109,15 @@ class Story:
         stage, teller = self._stage, self._teller
         cities, source = stage.records.cities, stage.records.source
         teller.say(f"Loading {len(cities):,} cities, largest first ({source}).")
-        began = said = time.monotonic()
+        began = reported = time.monotonic()
 
-        def told(done: int) -> None:
-            nonlocal said
-            if time.monotonic() - said > LOAD_LINE_EVERY_S and done < len(cities):
-                said = time.monotonic()
+        def report_progress(done: int) -> None:
+            nonlocal reported
+            if time.monotonic() - reported > LOAD_LINE_EVERY_S and done < len(cities):
+                reported = time.monotonic()
                 teller.say(f"{done:,} of {len(cities):,} loaded.")
 
-        stage.load(told)
+        stage.load(report_progress)
         took = time.monotonic() - began
         teller.say(f"Loaded in {took:.1f} s ({len(cities) / took:,.0f} records/s).")
         self.facts["records"] = {
@@ -188,17 +188,17 @@ class Story:
         stage.heal()
         took = stage.wait_equal(self._timeout)
         teller.say(f"The network has recovered. Replicas converged in {took:.1f} s.")
-        facts = self.facts["partition"]
+        results = self.facts["partition"]
         values = stage.cart()
         teller.claim(
-            values == sorted(facts["written"]),
+            values == sorted(results["written"]),
             f"{CART} has {len(values)} values now: {'  and  '.join(map(words, values))}",
         )
         teller.more(
             "The writes were concurrent, so neither replaces the other. Such values are "
             "called siblings; a reader receives all of them and merges them."
         )
-        facts |= {"siblings": values, "healed_seconds": round(took, 3)}
+        results |= {"siblings": values, "healed_seconds": round(took, 3)}
 
     def _resolve(self) -> None:
         stage, teller = self._stage, self._teller

@@ -112,8 +112,8 @@ class Stage:
 
     # --- acts -----------------------------------------------------------------------------------
 
-    def load(self, told: Callable[[int], None]) -> None:
-        """Store the initial cart and all records, calling `told` with the total after each batch.
+    def load(self, progress: Callable[[int], None]) -> None:
+        """Store the initial cart and all records, calling `progress` with the total after each batch.
 
         After an error, call it again to resume.
         """
@@ -132,15 +132,15 @@ class Stage:
             else:
                 raise next(iter(failed.values()))
             self.loaded += len(batch)
-            told(self.loaded)
+            progress(self.loaded)
 
     def verify_cities(self) -> int:
         """Read every record from all three replicas, and return how many are correct."""
         cities = self.kv.bucket(CITIES)
         equal = 0
         for batch in batches(self.records.cities, LOAD_BATCH):
-            found = cities.get_many(list(batch), r="all", raise_on_error=True).found
-            equal += sum(found.get(key) == city for key, city in batch.items())
+            values = cities.get_many(list(batch), r="all", raise_on_error=True).found
+            equal += sum(values.get(key) == city for key, city in batch.items())
         return equal
 
     def kill(self) -> str:

@@ -271,9 +271,9 @@ class Traffic:
         lost = []
         for at in range(0, len(written), BATCH):
             part = {self._key(slot): (slot, visit) for slot, visit in written[at : at + BATCH]}
-            found = visits.get_many(list(part), r="all", raise_on_error=True).found
+            values = visits.get_many(list(part), r="all", raise_on_error=True).found
             for key, (slot, visit) in part.items():
-                if not self._known(slot, found.get(key), visit):
+                if not self._known(slot, values.get(key), visit):
                     lost.append(key)
         return Verdict(len(written), tuple(lost))
 

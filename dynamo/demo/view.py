@@ -138,7 +138,7 @@ def _hint(any_left: int) -> str:
 def _ring(scene: Scene) -> list[Text]:
     """Draw one column of replica numbers per partition, and mark the cart's partition."""
     owners = scene.owners
-    found = [_ring_head(scene)]
+    rows = [_ring_head(scene)]
     labels = ("the ring", "(replica", "nodes)")
     nodes = {node.name: node for node in scene.nodes}
     for row, label in enumerate(labels):
@@ -146,23 +146,23 @@ def _ring(scene: Scene) -> list[Text]:
         for partition, names in enumerate(owners):
             node = nodes.get(names[row]) if row < len(names) else None
             text.append(*_cell(node, partition == scene.cart_partition))
-        found.append(text)
-    return found
+        rows.append(text)
+    return rows
 
 
 def _ring_head(scene: Scene) -> Text:
     """Draw the cart's marker, with the caption on whichever side has room."""
     text = Text().append(" " * (LABEL + 1))
-    told, partition = "one column per partition", scene.cart_partition
+    caption, partition = "one column per partition", scene.cart_partition
     mark = "cart:7 ▼"
     if partition < 0:
-        return text.append(told, QUIET)
-    if partition > len(told) + len(mark):
-        return text.append(told, QUIET).append(mark.rjust(partition + 1 - len(told)), STRONG)
+        return text.append(caption, QUIET)
+    if partition > len(caption) + len(mark):
+        return text.append(caption, QUIET).append(mark.rjust(partition + 1 - len(caption)), STRONG)
     shown = (
         mark.rjust(partition + 1) if partition + 1 >= len(mark) else " " * partition + "▼ cart:7"
     )
-    return text.append(shown, STRONG).append(f"  {told}", QUIET)
+    return text.append(shown, STRONG).append(f"  {caption}", QUIET)
 
 
 def _cell(node: NodeScene | None, marked: bool) -> tuple[str, str]:
@@ -225,11 +225,11 @@ def _cart(scene: Scene) -> Text:
 
 def _events(events: Sequence[Event], room: int) -> list[Text]:
     """The latest, oldest first, in exactly `room` lines."""
-    found = []
+    rows = []
     for event in events[-room:]:
         text = Text().append(f" {_clock(event.at_s):>{LABEL - 1}} ", QUIET)
-        found.append(text.append(event.text, MOODS[event.mood]))
-    return found + [Text()] * (room - len(found))
+        rows.append(text.append(event.text, MOODS[event.mood]))
+    return rows + [Text()] * (room - len(rows))
 
 
 def _words() -> list[Text]:
@@ -241,12 +241,12 @@ def _words() -> list[Text]:
 
 def _advice(scene: Scene, width: int) -> list[Text]:
     """Draw the advice on exactly two lines, so that the layout is stable."""
-    told = advice(scene)
-    head = Text().append(" next ", KEY if told.key else QUIET).append(" " * (LABEL - 5))
-    if told.key:
-        head.append("press ").append(f" {told.key} ", KEY).append("  ")
+    next_step = advice(scene)
+    head = Text().append(" next ", KEY if next_step.key else QUIET).append(" " * (LABEL - 5))
+    if next_step.key:
+        head.append("press ").append(f" {next_step.key} ", KEY).append("  ")
     indent = " " * len(head)
-    rows = textwrap.wrap(told.text, max(20, width - len(head) - 1))[:2]
+    rows = textwrap.wrap(next_step.text, max(20, width - len(head) - 1))[:2]
     second = Text(indent).append(rows[1], STRONG) if len(rows) > 1 else Text()
     return [head.append(rows[0], STRONG), second]
 

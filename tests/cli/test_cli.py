@@ -56,23 +56,23 @@ NOBODY = "dynamo://127.0.0.1:9"
 
 def every_command() -> list[tuple[str, click.Command]]:
     """Return (words, command) for every command, including subcommands."""
-    found = []
+    commands = []
     ctx = click.Context(cli)
     for name in COMMANDS:
         top = cli.get_command(ctx, name)
         if isinstance(top, click.Group):
-            found += [(f"{name} {verb}", inner) for verb, inner in top.commands.items()]
+            commands += [(f"{name} {verb}", inner) for verb, inner in top.commands.items()]
         elif top is not None:
-            found.append((name, top))
-    return found
+            commands.append((name, top))
+    return commands
 
 
 # --- help ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("words", "made"), every_command(), ids=lambda value: str(value))
+@pytest.mark.parametrize(("words", "command"), every_command(), ids=lambda value: str(value))
 def test_help_begins_with_examples_and_names_the_common_options(
-    words: str, made: click.Command, capsys: pytest.CaptureFixture[str]
+    words: str, command: click.Command, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for flag in ("-h", "--help"):
         assert main([*words.split(), flag]) == exits.OK
@@ -92,12 +92,12 @@ def test_no_command_prints_help(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().out.startswith("Examples:")
 
 
-@pytest.mark.parametrize(("words", "made"), [x for x in every_command() if " " in x[0]], ids=str)
+@pytest.mark.parametrize(("words", "command"), [x for x in every_command() if " " in x[0]], ids=str)
 def test_group_help_shows_whole_summaries(
-    words: str, made: click.Command, capsys: pytest.CaptureFixture[str]
+    words: str, command: click.Command, capsys: pytest.CaptureFixture[str]
 ) -> None:
     main([words.split()[0], "--help"])
-    first_sentence = re.split(r"\.(?:\s|$)", made.short_help or made.help or "")[0]
+    first_sentence = re.split(r"\.(?:\s|$)", command.short_help or command.help or "")[0]
     assert first_sentence
     assert "".join(first_sentence.split()) in "".join(capsys.readouterr().out.split())
 
@@ -121,7 +121,7 @@ def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "expected"),
     [
         (["gte", "cart:7"], "did you mean get?"),
         (["stauts"], "did you mean status"),
@@ -148,20 +148,20 @@ def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> N
     ],
 )
 def test_usage_error_exits_2_with_a_helpful_message(
-    argv: list[str], said: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(argv) == exits.USAGE
     out, err = capsys.readouterr()
     assert out == ""
-    assert said in err
+    assert expected in err
     assert "Traceback" not in err
 
 
 def test_usage_error_is_an_object_with_json_flag(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["get", "k", "--json", "--tiemout", "3"]) == exits.USAGE
-    told = json.loads(capsys.readouterr().err)
-    assert set(told) == {"error", "message", "maybe_applied"}
-    assert told["maybe_applied"] is False
+    output = json.loads(capsys.readouterr().err)
+    assert set(output) == {"error", "message", "maybe_applied"}
+    assert output["maybe_applied"] is False
 
 
 def test_user_input_is_escaped_in_errors(capsys: pytest.CaptureFixture[str]) -> None:
@@ -231,9 +231,9 @@ def test_an_error_with_json_is_one_object_on_stderr(
     assert main(argv) == exits.UNREACHABLE
     out, err = capsys.readouterr()
     assert out == ""
-    told = json.loads(err)
-    assert told["error"] == "ConnectionFailed"
-    assert told["maybe_applied"] is False
+    output = json.loads(err)
+    assert output["error"] == "ConnectionFailed"
+    assert output["maybe_applied"] is False
 
 
 def test_unexpected_exception_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -293,10 +293,10 @@ def test_init_writes_a_ring_that_check_accepts(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["config", "init", "ring", "--nodes", "3", "--json"]) == exits.OK
-    told = json.loads(capsys.readouterr().out)
-    assert set(told) == {"files", "url", "next"}
-    assert told["files"] == ["ring/n1.toml", "ring/n2.toml", "ring/n3.toml"]
-    assert main(["config", "check", *told["files"], "--json"]) == exits.OK
+    output = json.loads(capsys.readouterr().out)
+    assert set(output) == {"files", "url", "next"}
+    assert output["files"] == ["ring/n1.toml", "ring/n2.toml", "ring/n3.toml"]
+    assert main(["config", "check", *output["files"], "--json"]) == exits.OK
     checked = json.loads(capsys.readouterr().out)
     assert [file["node"] for file in checked["files"]] == ["n1", "n2", "n3"]
     assert checked["differences"] == []
@@ -323,7 +323,7 @@ def test_init_overwrites_nothing_unless_forced(
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         (["--name", "a b"], "cluster.name"),
         (["--nodes", "3", "--peer-port", "7002"], "overlap"),
@@ -331,10 +331,10 @@ def test_init_overwrites_nothing_unless_forced(
     ],
 )
 def test_failed_init_leaves_no_files(
-    options: list[str], said: str, here: Path, capsys: pytest.CaptureFixture[str]
+    options: list[str], expected: str, here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["config", "init", "ring", *options]) == exits.USAGE
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
     assert list(here.iterdir()) == []
 
 
@@ -350,19 +350,19 @@ def test_init_with_join_inherits_the_cluster_settings(
     capsys.readouterr()
     argv = ["config", "init", "--join", "ring/n1.toml", "--nodes", "2", "--zone", "west"]
     assert main([*argv, "--json"]) == exits.OK
-    told = json.loads(capsys.readouterr().out)
-    assert told["files"] == ["ring/n4.toml", "ring/n5.toml"]
-    assert told["next"][2:] == [
+    output = json.loads(capsys.readouterr().out)
+    assert output["files"] == ["ring/n4.toml", "ring/n5.toml"]
+    assert output["next"][2:] == [
         "dynamo cluster join n4",
         "dynamo cluster join n5",
         "dynamo cluster plan",
         "dynamo cluster commit",
     ]
     make_ring_secret(here / "ring" / "cluster.secret")
-    known, found = load(first, {}), load(here / "ring" / "n5.toml", {})
-    assert found.me == Member("n5", "127.0.0.1", 7005, 7105, "west")
-    assert found.seeds == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103, 7104)]
-    assert (found.cluster, found.config, found.members) == (known.cluster, known.config, [])
+    known, joining = load(first, {}), load(here / "ring" / "n5.toml", {})
+    assert joining.me == Member("n5", "127.0.0.1", 7005, 7105, "west")
+    assert joining.seeds == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103, 7104)]
+    assert (joining.cluster, joining.config, joining.members) == (known.cluster, known.config, [])
     # In another directory, names and ports continue after those of the existing nodes.
     assert main(["config", "init", "more", "--join", "ring/n5.toml"]) == exits.OK
     assert "dynamo cluster join n6" in capsys.readouterr().out
@@ -380,8 +380,8 @@ def test_joining_node_gets_ports_unused_on_its_host(here: Path, host: str, port:
 
     main(["config", "init", "ring", "--hosts", "10.0.0.1,10.0.0.2"])
     assert main(["config", "init", "--join", "ring/n1.toml", "--hosts", host]) == exits.OK
-    found = load(here / "ring" / "n3.toml", {}).me
-    assert (found.host, found.client_port, found.peer_port) == (host, port, port + 100)
+    member = load(here / "ring" / "n3.toml", {}).me
+    assert (member.host, member.client_port, member.peer_port) == (host, port, port + 100)
 
 
 def test_config_show_lists_value_sources_and_hides_the_secret(
@@ -424,9 +424,9 @@ def test_config_check_reports_inconsistent_and_invalid_files(
     assert "both configure node n1" in out
     (here / "a" / "n2.toml").write_text("[nod]\n")
     assert main(["config", "check", "a/n1.toml", "a/n2.toml", "--json"]) == exits.USAGE
-    told = json.loads(capsys.readouterr().out)
-    assert [file["ok"] for file in told["files"]] == [True, False]
-    assert "did you mean 'node'?" in told["files"][1]["message"]
+    output = json.loads(capsys.readouterr().out)
+    assert [file["ok"] for file in output["files"]] == [True, False]
+    assert "did you mean 'node'?" in output["files"][1]["message"]
 
 
 def test_stopping_a_node_that_is_not_running_succeeds(
@@ -440,8 +440,8 @@ def test_stopping_a_node_that_is_not_running_succeeds(
     assert main(["node", "stop"]) == exits.OK
     assert "not running" in capsys.readouterr().out
     assert main(["node", "stop", "--json"]) == exits.OK
-    told = json.loads(capsys.readouterr().out)
-    assert told == {"node": "n1", "pid": None, "was_running": False}
+    output = json.loads(capsys.readouterr().out)
+    assert output == {"node": "n1", "pid": None, "was_running": False}
 
 
 # --- output formatting --------------------------------------------------------------------------
@@ -578,9 +578,9 @@ A, B, C = "aa" * 12, "bb" * 12, "cc" * 12
 
 
 def value(n: int, put: str, **more: Any) -> dict[str, Any]:
-    found = {"n": n, "put_id": put, "stamp_ms": NOW_MS - 1000 + n, "expires_ms": 0}
-    found |= {"tombstone": False, "bytes": 2, "payload": b64encode(b"\x01\x01").decode()}
-    return found | more
+    fields = {"n": n, "put_id": put, "stamp_ms": NOW_MS - 1000 + n, "expires_ms": 0}
+    fields |= {"tombstone": False, "bytes": 2, "payload": b64encode(b"\x01\x01").decode()}
+    return fields | more
 
 
 def entry(actor: str, n: int, *values: dict[str, Any], here: bool = False) -> dict[str, Any]:
@@ -591,10 +591,10 @@ def obj(*entries: dict[str, Any]) -> dict[str, Any]:
     return {"digest": f"{len(entries):016x}", "entries": list(entries)}
 
 
-def answer(name: str, row: Any = None, hint: Any = None, **more: Any) -> dict[str, Any]:
-    found = {"node": name, "arc": 3, "ver": 1, "phase": 0, "owners": ["n1", "n2", "n3"]}
-    found |= {"fallbacks": ["n4", "n5"], "owner": name in found["owners"], "synced": True}
-    return found | {"corrupt": False, "row": row, "hint": hint} | more
+def key_reply(name: str, row: Any = None, hint: Any = None, **more: Any) -> dict[str, Any]:
+    fields = {"node": name, "arc": 3, "ver": 1, "phase": 0, "owners": ["n1", "n2", "n3"]}
+    fields |= {"fallbacks": ["n4", "n5"], "owner": name in fields["owners"], "synced": True}
+    return fields | {"corrupt": False, "row": row, "hint": hint} | more
 
 
 def view(*answers: dict[str, Any], **states: str) -> key_view.KeyView:
@@ -609,7 +609,7 @@ def hint(hint_target: str, row: Any) -> dict[str, Any]:
 
 def test_explain_reports_identical_replicas_as_agreeing() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
-    seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
+    seen = view(*(key_reply(name, row) for name in ("n1", "n2", "n3")))
     assert key_view.headline(seen) == "1 value; all 3 replicas agree"
     assert key_view.reason(seen) == ""
 
@@ -622,44 +622,48 @@ def test_explain_shows_the_expiry_of_a_value_with_a_ttl(
     monkeypatch.setattr("time.time", lambda: NOW_MS / 1000)
     for ends_ms, shown in ((NOW_MS + 90_000, "in 1m 30s"), (NOW_MS - 5_000, "5.0 s ago")):
         brief = value(1, "p1") | {"expires_ms": ends_ms}
-        show.draw(_values(view(answer("n1", obj(entry(A, 1, brief))))))
+        show.draw(_values(view(key_reply("n1", obj(entry(A, 1, brief))))))
         head, line = capsys.readouterr().out.splitlines()
         assert head.endswith("EXPIRES")
         assert line.endswith(shown)
-    show.draw(_values(view(answer("n1", obj(entry(A, 1, value(1, "p1")))))))
+    show.draw(_values(view(key_reply("n1", obj(entry(A, 1, value(1, "p1")))))))
     assert "EXPIRES" not in capsys.readouterr().out
 
 
 def test_replica_sync_age_is_that_of_the_least_recently_synced_pair() -> None:
-    said = {"n1": {"n2": 400, "n3": 9_000}, "n2": {"n1": 7_000}, "n3": {"n1": 3_000, "n2": 5_000}}
-    seen = view(*(answer(name, equal_ms=ages) for name, ages in said.items()))
+    ages_ms = {
+        "n1": {"n2": 400, "n3": 9_000},
+        "n2": {"n1": 7_000},
+        "n3": {"n1": 3_000, "n2": 5_000},
+    }
+    seen = view(*(key_reply(name, equal_ms=ages) for name, ages in ages_ms.items()))
     assert seen.equal_ms == 5_000  # n2 and n3; n1 and n3 have synced more recently
-    assert view(answer("n1", equal_ms=said["n1"])).equal_ms is None  # nothing known of n2, n3
+    assert view(key_reply("n1", equal_ms=ages_ms["n1"])).equal_ms is None  # nothing known of n2, n3
 
 
 def test_explain_reports_a_stale_replica_and_its_hint() -> None:
     old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(A, 2, value(2, "p2")))
-    seen = view(answer("n1", new), answer("n2", old), answer("n3", new))
+    seen = view(key_reply("n1", new), key_reply("n2", old), key_reply("n3", new))
     assert key_view.headline(seen) == "1 value; n2 has not received the newest value"
     assert seen.holdings[1].superseded == 1
-    kept = answer("n4", hint=hint("n2", new))
-    seen = view(answer("n1", new), answer("n2", old), answer("n3", new), kept)
+    kept = key_reply("n4", hint=hint("n2", new))
+    seen = view(key_reply("n1", new), key_reply("n2", old), key_reply("n3", new), kept)
     assert key_view.headline(seen).endswith("newest value; n4 holds a hint for it")
     assert seen.holdings[3].role == "for n2"
 
 
 def test_explain_reports_unresponsive_replicas() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
-    seen = view(answer("n1", row), answer("n3", row), n2="down")
+    seen = view(key_reply("n1", row), key_reply("n3", row), n2="down")
     assert key_view.headline(seen) == "1 value; n2 did not respond"
-    seen = view(answer("n1", row), n2="down", n3="down")
+    seen = view(key_reply("n1", row), n2="down", n3="down")
     assert key_view.headline(seen) == "1 value; n2 and n3 did not respond"
 
 
 def test_explain_reports_divergent_values_after_a_network_partition() -> None:
     left = obj(entry(A, 1, value(1, "p1"), here=True))
     right = obj(entry(B, 1, value(1, "p2", stamp_ms=NOW_MS), here=True))
-    seen = view(answer("n1", left), answer("n2", right), answer("n3", right))
+    seen = view(key_reply("n1", left), key_reply("n2", right), key_reply("n3", right))
     assert key_view.headline(seen) == (
         "2 concurrent values; n1 has not received value 1; n2 and n3 have not received value 2"
     )
@@ -670,22 +674,22 @@ def test_explain_reports_divergent_values_after_a_network_partition() -> None:
 def test_sibling_explanation_names_coordinators_dots_and_times() -> None:
     both = obj(entry(A, 5, value(5, "p1"), here=True), entry(B, 2, value(2, "p2")))
     other = obj(entry(A, 5, value(5, "p1")), entry(B, 2, value(2, "p2"), here=True))
-    seen = view(answer("n1", both), answer("n2", other), answer("n3", both | {"x": 1}))
-    said = key_view.reason(seen)
-    assert "Why 2 values?" in said
-    assert "coordinated by n2 as n2:2 at" in said
-    assert "neither writer had seen the other" in said
+    seen = view(key_reply("n1", both), key_reply("n2", other), key_reply("n3", both | {"x": 1}))
+    reason = key_view.reason(seen)
+    assert "Why 2 values?" in reason
+    assert "coordinated by n2 as n2:2 at" in reason
+    assert "neither writer had seen the other" in reason
 
 
 def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
     bucket = {"bucket": "61", "conflicts": "newest", "type": None, "r": 1, "w": None, "ttl_ms": 500}
     old, new = entry(A, 1, value(1, "p1")), entry(B, 2, value(2, "p2"))
-    seen = view(*(answer(name, obj(old, new), bucket=bucket) for name in ("n1", "n2", "n3")))
+    seen = view(*(key_reply(name, obj(old, new), bucket=bucket) for name in ("n1", "n2", "n3")))
     assert key_view.headline(seen).startswith("2 concurrent writes; the last one wins; all")
     assert [v.put_id for v in seen.shown] == ["p2"]
     assert "the next write replaces them all" in key_view.reason(seen)
     gone = entry(B, 2, value(2, "p2", tombstone=True))
-    seen = view(answer("n1", obj(old, gone), bucket=bucket))
+    seen = view(key_reply("n1", obj(old, gone), bucket=bucket))
     assert "the last one, a delete, wins" in key_view.headline(seen)
     assert seen.shown == []
     assert describe_properties(bucket) == "conflicts newest, r 1, ttl 500ms"
@@ -694,19 +698,21 @@ def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
 def test_explain_labels_a_fallback_coordinator() -> None:
     stood_in = obj(entry(C, 1, value(1, "p3"), here=True))
     row = obj(entry(A, 1, value(1, "p1"), here=True))
-    seen = view(answer("n1", row), answer("n4", hint=hint("n2", stood_in)), n2="down", n3="down")
+    seen = view(
+        key_reply("n1", row), key_reply("n4", hint=hint("n2", stood_in)), n2="down", n3="down"
+    )
     assert "n4 (fallback) as n4:1" in key_view.reason(seen)
 
 
 def test_explain_recognizes_siblings_from_a_single_coordinator() -> None:
     row = obj(entry(A, 2, value(2, "p2"), value(1, "p1"), here=True))
-    seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
+    seen = view(*(key_reply(name, row) for name in ("n1", "n2", "n3")))
     assert "One node coordinated all" in key_view.reason(seen)
 
 
 def test_unknown_actor_is_attributed_to_the_only_unresponsive_node() -> None:
     row = obj(entry(B, 4, value(4, "p1")))
-    answers = [answer(name, row) for name in ("n1", "n3", "n4", "n5")]
+    answers = [key_reply(name, row) for name in ("n1", "n3", "n4", "n5")]
     seen = view(*answers, n2="down")
     assert key_view.dot_text(seen, (B, 4)) == "n2:4"
     seen = view(*answers[:2], n2="down")
@@ -715,33 +721,35 @@ def test_unknown_actor_is_attributed_to_the_only_unresponsive_node() -> None:
 
 def test_put_with_two_dots_is_one_value_superseded_with_its_first_dot() -> None:
     twice = obj(entry(A, 1, value(1, "p1")), entry(B, 1, value(1, "p1")))
-    seen = view(*(answer(name, twice) for name in ("n1", "n2", "n3")))
+    seen = view(*(key_reply(name, twice) for name in ("n1", "n2", "n3")))
     assert key_view.headline(seen) == "1 value; all 3 replicas agree"
     assert seen.values[0].dots == [(A, 1), (B, 1)]
     # The second dot is still listed somewhere; the first was superseded.
     after = obj(entry(A, 2, value(2, "p2")))
-    seen = view(answer("n1", after), answer("n2", twice), answer("n3", after))
+    seen = view(key_reply("n1", after), key_reply("n2", twice), key_reply("n3", after))
     assert [v.put_id for v in seen.values] == ["p2"]
 
 
 def test_explain_distinguishes_deleted_expired_and_never_written() -> None:
     dead = obj(entry(A, 2, value(2, "p2", tombstone=True)))
     three = ("n1", "n2", "n3")
-    seen = view(*(answer(name, dead) for name in three))
+    seen = view(*(key_reply(name, dead) for name in three))
     assert key_view.headline(seen) == "deleted; all 3 replicas agree"
     assert seen.siblings == []
     old = obj(entry(A, 2, value(2, "p2", expires_ms=NOW_MS - 1)))
-    assert key_view.headline(view(*(answer(name, old) for name in three))).startswith("expired;")
-    assert key_view.headline(view(*(answer(name) for name in three))).startswith("never written;")
-    assert key_view.headline(view(answer("n4"))).startswith("no replica responded")
+    assert key_view.headline(view(*(key_reply(name, old) for name in three))).startswith("expired;")
+    assert key_view.headline(view(*(key_reply(name) for name in three))).startswith(
+        "never written;"
+    )
+    assert key_view.headline(view(key_reply("n4"))).startswith("no replica responded")
 
 
 def test_explain_reports_a_corrupt_record_and_a_hint_held_by_a_replica() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
-    seen = view(answer("n1", row), answer("n2", corrupt=True), answer("n3", row))
+    seen = view(key_reply("n1", row), key_reply("n2", corrupt=True), key_reply("n3", row))
     assert "n2 has quarantined a corrupt record" in key_view.headline(seen)
-    owed = answer("n1", row, hint=hint("n2", None))
-    seen = view(owed, answer("n3", row), n2="down")
+    owed = key_reply("n1", row, hint=hint("n2", None))
+    seen = view(owed, key_reply("n3", row), n2="down")
     assert seen.hints[0].own
     assert key_view.headline(seen) == "1 value; n2 did not respond; n1 holds a hint for it"
 
@@ -772,7 +780,7 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
 
 
 @pytest.mark.parametrize(
-    ("found", "level", "said"),
+    ("survey", "level", "expected"),
     [
         (survey_of(), "healthy", "all 5 nodes are up"),
         (survey_of({"n4"}), "degraded", "n4 is down; all keys are readable and writable"),
@@ -782,10 +790,10 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
         (survey_of(n1={"ready": False}), "recovering", "while the ring recovers"),
     ],
 )
-def test_health_verdict(found: Survey, level: str, said: str) -> None:
-    judged = verdict(Facts(found, Membership({}, {}, [])))
-    assert judged.level == level
-    assert said in judged.sentence
+def test_health_verdict(survey: Survey, level: str, expected: str) -> None:
+    health = verdict(Facts(survey, Membership({}, {}, [])))
+    assert health.level == level
+    assert expected in health.sentence
 
 
 def test_network_partition_is_distinguished_from_a_newly_started_node() -> None:
@@ -812,12 +820,12 @@ def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None
 def test_key_placement_matches_the_ring_table() -> None:
     from dynamo.admin.placement import key_placement
 
-    found = survey_of().ring
-    members = [Member(name, *address, 1) for name, address in found.nodes.items()]
+    topology = survey_of().ring
+    members = [Member(name, *address, 1) for name, address in topology.nodes.items()]
     table = Table(members, 3, 64)
     for number in range(200):
         full = full_key(b"default", b"key:%d" % number)
-        where = key_placement(found, full)
+        where = key_placement(topology, full)
         assert where["owners"] == list(table.owners(where["partition"]))
         assert where["fallbacks"] == table.fallbacks(where["partition"], lambda name: True)
 

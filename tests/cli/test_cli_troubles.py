@@ -29,7 +29,7 @@ def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
     return ring
 
 
-def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
+def run_text(capsys: Out, *argv: str, code: int = exits.OK) -> str:
     """Return a command's output on one line, because wrapping depends on the terminal."""
     capsys.readouterr()
     assert main(list(argv)) == code
@@ -38,52 +38,52 @@ def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
     return " ".join((out + err).split())
 
 
-def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
     capsys.readouterr()
     assert main([*argv, "--json"]) == code
-    found: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return found
+    output: dict[str, Any] = json.loads(capsys.readouterr().out)
+    return output
 
 
 # --- versions -------------------------------------------------------------------------------------
 
 
 def test_status_reports_a_uniform_version_only_in_json(ring: Troubled, capsys: Out) -> None:
-    assert "ersion" not in said(capsys, "status")
-    assert {node["version"] for node in told(capsys, "status")["nodes"]} == {VERSION}
-    assert f"all 3 responding nodes run {VERSION}" in said(capsys, "version")
-    assert said(capsys, "doctor").endswith("No problems found.")
+    assert "ersion" not in run_text(capsys, "status")
+    assert {node["version"] for node in run_json(capsys, "status")["nodes"]} == {VERSION}
+    assert f"all 3 responding nodes run {VERSION}" in run_text(capsys, "version")
+    assert run_text(capsys, "doctor").endswith("No problems found.")
 
 
 def test_mixed_versions_are_listed_per_node(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {}  # the first release does not report its version
     ring.nodes["n3"].state = "down"
     who = f"n2 runs 0.1.0; n1 runs {VERSION}"
-    assert f"Versions differ: {who}." in said(capsys, "status")
-    versions = {node["name"]: node["version"] for node in told(capsys, "status")["nodes"]}
+    assert f"Versions differ: {who}." in run_text(capsys, "status")
+    versions = {node["name"]: node["version"] for node in run_json(capsys, "status")["nodes"]}
     assert versions == {"n1": VERSION, "n2": "0.1.0", "n3": None}
-    assert f"Ring shop: {who}; n3: no response" in said(capsys, "version")
-    assert told(capsys, "version")["nodes"] == versions
-    found = said(capsys, "doctor", code=exits.UNHEALTHY)
-    assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in found
+    assert f"Ring shop: {who}; n3: no response" in run_text(capsys, "version")
+    assert run_json(capsys, "version")["nodes"] == versions
+    output = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in output
 
 
 def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {}
-    assert told(capsys, "health")["healthy"] is True
+    assert run_json(capsys, "health")["healthy"] is True
 
 
 def test_builds_of_the_same_version_are_distinguished(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {"version": VERSION, "build": "bb"}
     who = f"n1 and n3 run {VERSION} (build aa); n2 runs {VERSION} (build bb)"
-    assert who in said(capsys, "status")
+    assert who in run_text(capsys, "status")
 
 
 def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> None:
     monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:1")
-    found = told(capsys, "version")
-    assert found["nodes"] is None
-    assert (found["version"], found["format"], found["protocol"]) == (VERSION, 2, 1)
+    output = run_json(capsys, "version")
+    assert output["nodes"] is None
+    assert (output["version"], output["format"], output["protocol"]) == (VERSION, 2, 1)
 
 
 def test_version_is_printed_when_the_ring_denies_access(
@@ -93,9 +93,9 @@ def test_version_is_printed_when_the_ring_denies_access(
         raise Denied("this ring has keys")
 
     monkeypatch.setattr(ring, "ring", denied)
-    found = said(capsys, "version")
-    assert found.startswith(f"dynamo {VERSION}")
-    assert "this ring has keys" in found
+    output = run_text(capsys, "version")
+    assert output.startswith(f"dynamo {VERSION}")
+    assert "this ring has keys" in output
 
 
 # --- duplicate nodes ------------------------------------------------------------------------------
@@ -119,11 +119,11 @@ def test_duplicate_node_is_reported_with_both_addresses(
     what = "n3 is running twice: the ring uses the process at 127.0.0.1:7003, "
     what += f"and the duplicate at {TWIN}"
     for argv, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
-        found = said(capsys, argv, code=code)
-        assert f"{what} is not serving requests" in found
-        assert fix in found
-    assert what in said(capsys, "health", code=exits.UNHEALTHY)
-    assert told(capsys, "status")["duplicates"] == [
+        output = run_text(capsys, argv, code=code)
+        assert f"{what} is not serving requests" in output
+        assert fix in output
+    assert what in run_text(capsys, "health", code=exits.UNHEALTHY)
+    assert run_json(capsys, "status")["duplicates"] == [
         {"name": "n3", "member": "127.0.0.1:7003", "address": TWIN, "taken_alone": alone}
     ]
 
@@ -135,12 +135,12 @@ def test_status_of_a_duplicate_starts_with_a_warning(
     run_twice(ring, 20)
     ring.says["n1"].pop("duplicates")  # no other node has noticed
     ring.twin_is_member = twin_is_member
-    found = said(capsys, "status", "--url", f"dynamo://{TWIN}")
-    assert found.startswith(
+    output = run_text(capsys, "status", "--url", f"dynamo://{TWIN}")
+    assert output.startswith(
         f"{TWIN} IS NOT n3: it uses that name, but the ring's n3 is at 127.0.0.1:7003."
     )
-    assert "20 keys have writes stored only on the duplicate" in found
-    nodes = told(capsys, "status", "--url", f"dynamo://{TWIN}")["nodes"]
+    assert "20 keys have writes stored only on the duplicate" in output
+    nodes = run_json(capsys, "status", "--url", f"dynamo://{TWIN}")["nodes"]
     assert [node["address"] for node in nodes] == [
         f"127.0.0.1:{port}" for port in (7001, 7002, 7003)
     ]
@@ -158,15 +158,15 @@ def test_node_started_with_empty_data_directory_is_reported_until_restored(
         "disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
         "other nodes will restore its data"
     )
-    assert sentence in said(capsys, "status")
-    found = said(capsys, "doctor", code=exits.UNHEALTHY)
-    assert "n2 started with an empty data directory" in found
-    assert "Fix: if its disk is not mounted, stop the node" in found
-    assert told(capsys, "health")["healthy"] is True, (
+    assert sentence in run_text(capsys, "status")
+    output = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    assert "n2 started with an empty data directory" in output
+    assert "Fix: if its disk is not mounted, stop the node" in output
+    assert run_json(capsys, "health")["healthy"] is True, (
         "a disk that was replaced keeps nobody waiting"
     )
     ring.says["n2"]["began_empty"] = False
-    assert "empty" not in said(capsys, "status")
+    assert "empty" not in run_text(capsys, "status")
 
 
 # --- tables ---------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def test_node_names_sort_naturally(
 ) -> None:
     many = FakeRing({f"n{number}": "" for number in range(1, 12)})
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: many)
-    names = [node["name"] for node in told(capsys, "status")["nodes"]]
+    names = [node["name"] for node in run_json(capsys, "status")["nodes"]]
     assert names == [f"n{number}" for number in range(1, 12)]
 
 
@@ -194,4 +194,4 @@ def test_hints_output_starts_with_totals(
         ]
         answers = {"n1": {"hints": owed[:1]}, "n2": {"hints": owed[1:]}, "n3": {"hints": []}}
         monkeypatch.setattr(ring, "_hints", answers.__getitem__)
-        assert said(capsys, "hints").startswith(total)
+        assert run_text(capsys, "hints").startswith(total)

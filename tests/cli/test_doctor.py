@@ -26,7 +26,7 @@ NAMES = ("n1", "n2", "n3")
 HOUR_MS = 3_600_000
 
 
-def well() -> dict[str, dict[str, dict[str, Any]]]:
+def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
     """Return the responses of three healthy nodes, as query -> node -> response."""
     figures = {
         "dynamo_disk_free_bytes": 60 << 30,
@@ -73,46 +73,46 @@ def well() -> dict[str, dict[str, dict[str, Any]]]:
     }
 
 
-def facts(told: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
+def facts(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
     nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(NAMES, 1)}
     ring = Topology("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
-    clocks = {name: clock["s"] for name, clock in told["clocks"].items()}
+    clocks = {name: clock["s"] for name, clock in replies["clocks"].items()}
     return Facts(
-        found=Survey(ring, told["status"], {}, clocks, 0.1),
-        known=Membership(told["members"], {}, []),
-        metrics=told["metrics"],
-        repair=told["repair"],
-        hints=told["hints"],
-        transfers=told["transfers"],
+        survey=Survey(ring, replies["status"], {}, clocks, 0.1),
+        membership=Membership(replies["members"], {}, []),
+        metrics=replies["metrics"],
+        repair=replies["repair"],
+        hints=replies["hints"],
+        transfers=replies["transfers"],
     )
 
 
 def findings(given: Facts) -> dict[str, list[Finding]]:
     """Return the findings that need an operator, by check."""
-    found = {
+    by_check = {
         name: [finding for finding in each if not finding.passes]
         for name, each in checks.findings(given).items()
     }
-    return {name: each for name, each in found.items() if each}
+    return {name: each for name, each in by_check.items() if each}
 
 
 def test_healthy_ring_has_no_findings() -> None:
-    assert findings(facts(well())) == {}
+    assert findings(facts(healthy_replies())) == {}
 
 
-Told = dict[str, dict[str, dict[str, Any]]]
+Replies = dict[str, dict[str, dict[str, Any]]]
 
 
-def kill_n3(told: Told) -> None:
-    for answers in told.values():
+def kill_n3(replies: Replies) -> None:
+    for answers in replies.values():
         del answers["n3"]
     for name in ("n1", "n2"):
-        told["status"][name]["peers"]["n3"] = "down"
-        told["status"][name]["silent_ms"]["n3"] = 200_000
+        replies["status"][name]["peers"]["n3"] = "down"
+        replies["status"][name]["silent_ms"]["n3"] = 200_000
 
 
-def cut_n1_from_n3(told: Told) -> None:
-    told["status"]["n1"]["peers"]["n3"] = told["status"]["n3"]["peers"]["n1"] = "down"
+def cut_n1_from_n3(replies: Replies) -> None:
+    replies["status"]["n1"]["peers"]["n3"] = replies["status"]["n3"]["peers"]["n1"] = "down"
 
 
 def hint(hint_target: str, age_ms: float) -> dict[str, Any]:
@@ -120,22 +120,22 @@ def hint(hint_target: str, age_ms: float) -> dict[str, Any]:
     return {"hints": [{"home": hint_target, "count": 7, "bytes": 2048, "oldest_wall_ms": since}]}
 
 
-def old_hints_of_a_dead_node(told: Told) -> None:
-    kill_n3(told)
-    told["hints"]["n1"] = hint("n3", 2 * HOUR_MS)
+def old_hints_of_a_dead_node(replies: Replies) -> None:
+    kill_n3(replies)
+    replies["hints"]["n1"] = hint("n3", 2 * HOUR_MS)
 
 
-def put_figure(told: Told, name: str, value: float) -> None:
-    families = told["metrics"]["n2"]["metrics"]
-    told["metrics"]["n2"]["metrics"] = [
+def set_metric(replies: Replies, name: str, value: float) -> None:
+    families = replies["metrics"]["n2"]["metrics"]
+    replies["metrics"]["n2"]["metrics"] = [
         [name, "gauge", "", [[{}, value]]], *(each for each in families if each[0] != name)
     ]  # fmt: skip
 
 
-def tombstones(told: Told) -> None:
+def tombstones(replies: Replies) -> None:
     since = int(time.time() * 1000 - 2 * HOUR_MS)
     kept = {"n3": "n3 does not answer"}
-    told["status"]["n1"]["deleted"] = {"keys": 3, "since_wall_ms": since, "kept_by": kept}
+    replies["status"]["n1"]["deleted"] = {"keys": 3, "since_wall_ms": since, "kept_by": kept}
 
 
 def lost(what: str) -> dict[str, Any]:
@@ -154,153 +154,153 @@ def transfer(why: str) -> dict[str, Any]:
         ("nodes", "n3 is down for 3m 20s", "cluster remove n3", kill_n3),
         ("links", "n1 and n3 cannot reach each other, although other", "routes", cut_n1_from_n3),
         ("requests", "n2 is drained", "drain n2 --off",
-         lambda told: told["status"]["n2"].update(draining=True)),
+         lambda replies: replies["status"]["n2"].update(draining=True)),
         ("doors", "n1 can be reached", "config init secured",
-         lambda told: told["status"]["n1"].update(door="open")),
+         lambda replies: replies["status"]["n1"].update(door="open")),
         ("versions", "n2: 0.9; n1 and n3: 1.0", "one node at a time",
-         lambda told: told["status"]["n2"].update(version="0.9")),
+         lambda replies: replies["status"]["n2"].update(version="0.9")),
         ("versions", "n2: 0.1.0; n1 and n3: 1.0", "one node at a time",
-         lambda told: told["status"]["n2"].pop("version")),
+         lambda replies: replies["status"]["n2"].pop("version")),
         ("names", "n3 is running twice: the ring uses the process at 127.0.0.1:3, and the "
          "duplicate at 127.0.0.1:7013", "stop the one at 127.0.0.1:7013",
-         lambda told: told["status"]["n1"].update(duplicates={"n3": ["127.0.0.1:7013"]})),
+         lambda replies: replies["status"]["n1"].update(duplicates={"n3": ["127.0.0.1:7013"]})),
         ("directories", "n2 started with an empty data directory", "not mounted",
-         lambda told: told["status"]["n2"].update(began_empty=True)),
+         lambda replies: replies["status"]["n2"].update(began_empty=True)),
         ("settings", "r is 2 at n1 and n2, 1 at n3", "for n3, set r = 2",
-         lambda told: told["status"]["n3"]["settings"].update(r=1)),
+         lambda replies: replies["status"]["n3"]["settings"].update(r=1)),
         ("settings", "durability is fsync at n1 and n3, memory at n2",
          'for n2, set durability = "fsync"',
-         lambda told: told["status"]["n2"].update(durability="memory")),
+         lambda replies: replies["status"]["n2"].update(durability="memory")),
         ("clocks", "clock of n2 is 3.0 s behind", "machine of n2",
-         lambda told: told["clocks"]["n2"].update(s=997.0)),
+         lambda replies: replies["clocks"]["n2"].update(s=997.0)),
         ("copies", "share 1 zone (a)", "2 more zones",
-         lambda told: [x.update(zone="a") for x in told["members"]["n1"]["members"]]),
+         lambda replies: [x.update(zone="a") for x in replies["members"]["n1"]["members"]]),
         ("copies", "n1 is in no zone", "restart it, then run dynamo cluster plan",
-         lambda told: told["members"]["n1"]["members"][0].update(zone="")),
+         lambda replies: replies["members"]["n1"]["members"][0].update(zone="")),
         ("hints", "for n3 (2.0 KiB), pending for 10m 0s, though n3 is up", "disk of n3",
-         lambda told: told["hints"].update(n1=hint("n3", 600_000))),
+         lambda replies: replies["hints"].update(n1=hint("n3", 600_000))),
         ("hints", "n1 holds 7 hints for n3", "bring n3 back", old_hints_of_a_dead_node),
         ("comparing", "anti-entropy is paused", "repair resume",
-         lambda told: told["repair"]["n1"].update(paused=True)),
+         lambda replies: replies["repair"]["n1"].update(paused=True)),
         ("comparing", "n1 and n2 have not confirmed partition 6", "dynamo repair",
-         lambda told: told["repair"]["n1"]["pairs"].append([6, "n2", HOUR_MS, 0, 0])),
+         lambda replies: replies["repair"]["n1"]["pairs"].append([6, "n2", HOUR_MS, 0, 0])),
         ("comparing", "n1 may lack keys in 12 partitions", "bring n3 back",
-         lambda told: told["repair"]["n1"].update(missed={"n3": 12})),
+         lambda replies: replies["repair"]["n1"].update(missed={"n3": 12})),
         ("damage", "n1 has 1 corrupt key", "repair status",
-         lambda told: told["repair"]["n1"].update(lost=["00"])),
+         lambda replies: replies["repair"]["n1"].update(lost=["00"])),
         ("losses", "at least 7 keys in partitions 1, 2, 3, 4, 5 and 3 more, and no",
          "repair accept",
-         lambda told: told["status"]["n2"].update(gaps=lost("gone"))),
+         lambda replies: replies["status"]["n2"].update(gaps=lost("gone"))),
         ("losses", "in partitions 1, 2, 3, 4, 5 and 3 more, and other replicas", "health --wait",
-         lambda told: told["status"]["n2"].update(gaps=lost("healing"))),
+         lambda replies: replies["status"]["n2"].update(gaps=lost("healing"))),
         ("tombstones", "the oldest for 2h 0m: n3 does not answer", "dynamo repair", tombstones),
         ("transfers", "1 partition is stalled at n1, for 11m 40s: n2 is away", "dynamo tasks",
-         lambda told: told["transfers"].update(n1=transfer("n2 is away"))),
+         lambda replies: replies["transfers"].update(n1=transfer("n2 is away"))),
         ("disks", "n2 has 5 % of its disk left", "free disk space",
-         lambda told: put_figure(told, "dynamo_disk_free_bytes", 5 << 30)),
+         lambda replies: set_metric(replies, "dynamo_disk_free_bytes", 5 << 30)),
         ("disks", "n2 is rejecting writes: its disk is full", "free disk space on n2",
-         lambda told: told["status"]["n2"].update(writable=False)),
+         lambda replies: replies["status"]["n2"].update(writable=False)),
         ("descriptors", "n2 has a limit of 1,024", "LimitNOFILE",
-         lambda told: put_figure(told, "process_max_fds", 1_024)),
+         lambda replies: set_metric(replies, "process_max_fds", 1_024)),
         ("descriptors", "using 60,000", "LimitNOFILE",
-         lambda told: put_figure(told, "process_open_fds", 60_000)),
+         lambda replies: set_metric(replies, "process_open_fds", 60_000)),
     ],
 )  # fmt: skip
 def test_each_check_detects_its_problem_and_suggests_a_fix(
-    check: str, what: str, fix: str, break_it: Callable[[Told], Any]
+    check: str, what: str, fix: str, break_it: Callable[[Replies], Any]
 ) -> None:
-    told = well()
-    break_it(told)
-    found = findings(facts(told))
-    assert what in found[check][0].told
-    assert fix in found[check][0].fix
-    finding = found[check][0]
+    replies = healthy_replies()
+    break_it(replies)
+    by_check = findings(facts(replies))
+    assert what in by_check[check][0].told
+    assert fix in by_check[check][0].fix
+    finding = by_check[check][0]
     # The reason for a stalled transfer is a node's own text, and may name other nodes.
     named = {"n1"} if check == "transfers" else {name for name in NAMES if name in finding.what}
     assert set(finding.nodes) == named
-    assert len(found) == (2 if break_it is old_hints_of_a_dead_node else 1)
+    assert len(by_check) == (2 if break_it is old_hints_of_a_dead_node else 1)
 
 
 @pytest.mark.parametrize(
     ("level", "sentence", "break_it"),
     [
-        ("healthy", "all 3 nodes are up, with no pending hints.", lambda told: None),
+        ("healthy", "all 3 nodes are up, with no pending hints.", lambda replies: None),
         ("degraded", "n3 is down; all keys are readable and writable, and missed writes are stored "
          "as hints.", kill_n3),
         ("degraded", "the clock of n2 is 3.0 s behind the others; nodes compensate while most "
          "clocks are right, so clients are unaffected, but the clock needs fixing.",
-         lambda told: told["clocks"]["n2"].update(s=997.0)),
+         lambda replies: replies["clocks"]["n2"].update(s=997.0)),
         ("degraded", "n2 is rejecting writes: its disk is full; all keys are readable, clients "
          "write through the other nodes, and missed writes are stored as hints.",
-         lambda told: told["status"]["n2"].update(writable=False)),
+         lambda replies: replies["status"]["n2"].update(writable=False)),
         ("critical", "no key can be written: the disks of n1 and n2 are full.",
-         lambda told: [told["status"][name].update(writable=False) for name in ("n1", "n2")]),
+         lambda replies: [replies["status"][name].update(writable=False) for name in ("n1", "n2")]),
         ("recovering", "all keys are readable and writable while the ring recovers.",
-         lambda told: told["status"]["n2"].update(ready=False)),
+         lambda replies: replies["status"]["n2"].update(ready=False)),
         ("recovering", "all keys are readable and writable while the ring recovers.",
-         lambda told: told["status"]["n2"].update(behind={"arcs": 312, "of": 614})),
+         lambda replies: replies["status"]["n2"].update(behind={"arcs": 312, "of": 614})),
         ("recovering", "all keys are readable and writable while the ring recovers.",
-         lambda told: told["status"]["n2"].update(counting=7)),
+         lambda replies: replies["status"]["n2"].update(counting=7)),
         ("healthy", "all 3 nodes are up, with no pending hints.",
-         lambda told: told["status"]["n2"].update(version="0.9")),
+         lambda replies: replies["status"]["n2"].update(version="0.9")),
         ("degraded", "nodes have different settings: r is 2 at n1 and n2, 1 at n3; n3 and the "
          "other nodes reject each other's gossip, and clients of n3 may get errors.",
-         lambda told: told["status"]["n3"]["settings"].update(r=1)),
+         lambda replies: replies["status"]["n3"]["settings"].update(r=1)),
         ("healthy", "all 3 nodes are up, with no pending hints.",
-         lambda told: told["status"]["n3"]["settings"].update(value_bytes_max=8192)),
+         lambda replies: replies["status"]["n3"]["settings"].update(value_bytes_max=8192)),
     ],
 )  # fmt: skip
 def test_verdict_follows_the_worst_finding(
-    level: str, sentence: str, break_it: Callable[[Told], Any]
+    level: str, sentence: str, break_it: Callable[[Replies], Any]
 ) -> None:
-    told = well()
-    break_it(told)
-    given = facts(told)
-    judged = verdict(Facts(given.found, given.known))
-    assert (judged.level, judged.sentence) == (level, sentence)
+    replies = healthy_replies()
+    break_it(replies)
+    given = facts(replies)
+    health = verdict(Facts(given.survey, given.membership))
+    assert (health.level, health.sentence) == (level, sentence)
     doctors = [finding for each in checks.findings(given).values() for finding in each]
-    assert all(finding in doctors for finding in judged.findings)
+    assert all(finding in doctors for finding in health.findings)
 
 
 def test_down_nodes_are_reported_once() -> None:
-    told = well()
+    replies = healthy_replies()
     for name in ("n2", "n3"):
-        del told["status"][name]
-        told["status"]["n1"]["peers"][name] = "down"
-    judged = verdict(facts(told))
-    assert judged.sentence == (
+        del replies["status"][name]
+        replies["status"]["n1"]["peers"][name] = "down"
+    health = verdict(facts(replies))
+    assert health.sentence == (
         "n2 and n3 are down; no key can be written: 1 node is left, but a write needs 2."
     )
-    assert judged.problems == []
+    assert health.problems == []
 
 
 def test_ring_smaller_than_the_write_quorum_suggests_adding_nodes() -> None:
-    given = facts(well())
-    ring = given.found.ring._replace(w=4)
-    judged = verdict(given._replace(found=given.found._replace(ring=ring)))
-    assert judged.sentence == "no key can be written: 3 nodes are left, but a write needs 4."
-    assert judged.fix == "add nodes: dynamo cluster join NODE"
+    given = facts(healthy_replies())
+    ring = given.survey.ring._replace(w=4)
+    health = verdict(given._replace(survey=given.survey._replace(ring=ring)))
+    assert health.sentence == "no key can be written: 3 nodes are left, but a write needs 4."
+    assert health.fix == "add nodes: dynamo cluster join NODE"
 
 
 def test_unrepairable_corruption_is_degraded_not_recovering() -> None:
-    told = well()
-    told["status"]["n1"]["corrupt"] = 1
-    assert verdict(facts(told)).level == "recovering"
-    told["repair"]["n1"]["lost"] = ["00"]
-    assert verdict(facts(told)).level == "degraded"
+    replies = healthy_replies()
+    replies["status"]["n1"]["corrupt"] = 1
+    assert verdict(facts(replies)).level == "recovering"
+    replies["repair"]["n1"]["lost"] = ["00"]
+    assert verdict(facts(replies)).level == "degraded"
 
 
 def test_catch_up_progress_is_reported() -> None:
-    told = well()
-    told["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
-    given = facts(told)
+    replies = healthy_replies()
+    replies["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
+    given = facts(replies)
     assert verdict(given).problems == [
         "n2 may lack writes: 312 of its 614 partitions are not yet confirmed in sync with "
         "other replicas",
         "n2 is still counting its keys, in 1 partition",
     ]
-    told["status"]["n1"].update(behind={"arcs": 8, "of": 614}, counting=1)
-    assert [text[:40] for text in verdict(facts(told)).problems] == [
+    replies["status"]["n1"].update(behind={"arcs": 8, "of": 614}, counting=1)
+    assert [text[:40] for text in verdict(facts(replies)).problems] == [
         "n1 and n2 may lack writes: 320 of their ",
         "n1 and n2 are still counting their keys,",
     ]
@@ -308,34 +308,37 @@ def test_catch_up_progress_is_reported() -> None:
 
 
 def test_removed_node_being_down_is_not_a_finding() -> None:
-    told = well()
-    kill_n3(told)
-    for member in told["members"]["n1"]["members"]:
+    replies = healthy_replies()
+    kill_n3(replies)
+    for member in replies["members"]["n1"]["members"]:
         member["status"] = "removed" if member["node"] == "n3" else "in"
-    assert findings(facts(told)) == {}
+    assert findings(facts(replies)) == {}
 
 
 def test_too_few_nodes_and_network_partitions_are_reported() -> None:
-    assert "N=4, but the ring has only 3 nodes" in findings(facts(well(), n=4))["copies"][0].what
-    told = well()
+    assert (
+        "N=4, but the ring has only 3 nodes"
+        in findings(facts(healthy_replies(), n=4))["copies"][0].what
+    )
+    replies = healthy_replies()
     for one, other in (("n1", "n3"), ("n2", "n3")):
-        told["status"][one]["peers"][other] = told["status"][other]["peers"][one] = "down"
-    assert findings(facts(told))["nodes"][0].what == "network partition: n1 n2 | n3"
+        replies["status"][one]["peers"][other] = replies["status"][other]["peers"][one] = "down"
+    assert findings(facts(replies))["nodes"][0].what == "network partition: n1 n2 | n3"
 
 
 def test_clock_skew_between_two_nodes_blames_neither() -> None:
-    told = well()
-    told["clocks"] = {"n1": {"s": 1_000.0}, "n2": {"s": 4_600.0}}
-    (found,) = findings(facts(told))["clocks"]
-    assert found.what == "the clocks of n1 and n2 are 1h 0m apart"
+    replies = healthy_replies()
+    replies["clocks"] = {"n1": {"s": 1_000.0}, "n2": {"s": 4_600.0}}
+    (finding,) = findings(facts(replies))["clocks"]
+    assert finding.what == "the clocks of n1 and n2 are 1h 0m apart"
 
 
 def test_clock_difference_within_request_latency_is_not_skew() -> None:
-    told = well()
-    told["clocks"]["n2"]["s"] += 1.4
-    assert "clocks" in findings(facts(told))
-    given = facts(told)
-    assert findings(given._replace(found=given.found._replace(asking_s=1.0))) == {}
+    replies = healthy_replies()
+    replies["clocks"]["n2"]["s"] += 1.4
+    assert "clocks" in findings(facts(replies))
+    given = facts(replies)
+    assert findings(given._replace(survey=given.survey._replace(asking_s=1.0))) == {}
 
 
 # --- a real ring ----------------------------------------------------------------------------------
@@ -355,19 +358,19 @@ def test_doctor_passes_a_healthy_ring_and_reports_a_down_node(
     ring: Local, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     monkeypatch.setenv("DYNAMO_URL", ring.url)
-    told = findings_of_the_ring(capsys, lambda found: not found)
-    assert (told["checks"], told["silent"]) == ([check.name for check in CHECKS], [])
+    output = findings_of_the_ring(capsys, lambda problems: not problems)
+    assert (output["checks"], output["silent"]) == ([check.name for check in CHECKS], [])
     code = main(["doctor"])
     assert (code == exits.OK) == ("No problems found" in capsys.readouterr().out)
     ring.kill("n3")
     try:
-        told = findings_of_the_ring(capsys, lambda found: "n3 is down" in str(found))
-        assert told["silent"] == ["n3"]
+        output = findings_of_the_ring(capsys, lambda problems: "n3 is down" in str(problems))
+        assert output["silent"] == ["n3"]
         assert main(["doctor"]) == exits.UNHEALTHY
         assert "2 of 3 nodes responded" in capsys.readouterr().out
     finally:
         ring.start("n3")
-    findings_of_the_ring(capsys, lambda found: not found)
+    findings_of_the_ring(capsys, lambda problems: not problems)
 
 
 def findings_of_the_ring(capsys: Out, wanted: Callable[[Any], bool]) -> dict[str, Any]:
@@ -376,11 +379,11 @@ def findings_of_the_ring(capsys: Out, wanted: Callable[[Any], bool]) -> dict[str
     while True:
         capsys.readouterr()
         code = main(["doctor", "--json"])
-        told: dict[str, Any] = json.loads(capsys.readouterr().out)
-        assert code == (exits.UNHEALTHY if told["findings"] else exits.OK)
-        if wanted([x for x in told["findings"] if x["check"] not in ("disks", "descriptors")]):
-            return told
-        assert time.monotonic() < deadline, told
+        output: dict[str, Any] = json.loads(capsys.readouterr().out)
+        assert code == (exits.UNHEALTHY if output["findings"] else exits.OK)
+        if wanted([x for x in output["findings"] if x["check"] not in ("disks", "descriptors")]):
+            return output
+        assert time.monotonic() < deadline, output
         time.sleep(0.2)
 
 

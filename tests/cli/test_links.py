@@ -113,10 +113,10 @@ def test_real_nodes_measure_each_other() -> None:
     for _ in range(400):  # probe traffic to n3 is delayed by up to 31 ms
         hand.run(31)
         hand.flying, hand.held = hand.flying + hand.held, []
-    told = hand.nodes["n1"].inspection.status()["links"]
-    assert told["n2"][:2] == [2, 2]
-    assert 8 <= told["n3"][0] <= 33
-    assert all(each[2] > 15 and each[3] == 0 for each in told.values())
+    stats = hand.nodes["n1"].inspection.status()["links"]
+    assert stats["n2"][:2] == [2, 2]
+    assert 8 <= stats["n3"][0] <= 33
+    assert all(each[2] > 15 and each[3] == 0 for each in stats.values())
     hand.kill("n3")
     hand.run(3_000)
     assert hand.nodes["n1"].inspection.status()["links"]["n3"][4] >= 3
@@ -143,10 +143,10 @@ def test_metrics_have_a_bounded_number_of_peer_labels() -> None:
 
 # --- fault detection ------------------------------------------------------------------------------
 
-Told = dict[str, dict[str, Any]]
+Replies = dict[str, dict[str, Any]]
 
 
-def answers(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Told:
+def healthy_replies(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Replies:
     """Return the status replies of healthy nodes."""
     names = [f"n{at + 1}" for at in range(count)]
     return {
@@ -159,13 +159,13 @@ def answers(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Told:
     }
 
 
-def survey_of(told: Told) -> Survey:
-    nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(told, 1)}
-    return Survey(Topology("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), told)
+def survey_of(replies: Replies) -> Survey:
+    nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(replies, 1)}
+    return Survey(Topology("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), replies)
 
 
-def found(told: Told) -> list[str]:
-    return [each.what for each in speed(Facts(survey_of(told), Membership({}, {}, [])))]
+def finding_texts(replies: Replies) -> list[str]:
+    return [each.what for each in speed(Facts(survey_of(replies), Membership({}, {}, [])))]
 
 
 def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:
@@ -181,11 +181,11 @@ def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[i
 def test_a_stalling_node_is_reported(count: int) -> None:
     rng, seen = random.Random(count), 0
     for _ in range(100):
-        told = answers(count)
-        told["n2"]["late_ms"] = 120
-        for name in told.keys() - {"n2"}:
-            told[name]["links"]["n2"] = probed_at_random(rng, 40, 250)
-        what = found(told)
+        replies = healthy_replies(count)
+        replies["n2"]["late_ms"] = 120
+        for name in replies.keys() - {"n2"}:
+            replies[name]["links"]["n2"] = probed_at_random(rng, 40, 250)
+        what = finding_texts(replies)
         assert what in ([], ["n2 is slow: its process stalls repeatedly"])
         seen += len(what)
     assert seen >= 90
@@ -207,33 +207,33 @@ def test_a_stalling_node_is_reported_at_any_probe_phase(count, probe_ms, runs_ms
     """If the stall period divides the probe interval, some peers never observe a stall."""
     rng = random.Random(count)
     for _ in range(100):
-        told = answers(count)
-        told["n2"]["late_ms"] = 200
-        for name in sorted(told.keys() - {"n2"}):
+        replies = healthy_replies(count)
+        replies["n2"]["late_ms"] = 200
+        for name in sorted(replies.keys() - {"n2"}):
             phase_ms = rng.randrange(probe_ms)
-            told[name]["links"]["n2"] = probed_in_step(phase_ms, probe_ms, runs_ms, stalls_ms)
-        assert found(told) == ["n2 is slow: its process stalls repeatedly"]
+            replies[name]["links"]["n2"] = probed_in_step(phase_ms, probe_ms, runs_ms, stalls_ms)
+        assert finding_texts(replies) == ["n2 is slow: its process stalls repeatedly"]
 
 
 @pytest.mark.parametrize("link", [[90, 1, 30, 0, 0, 90], [1, 1, 30, 9, 0, 1]])
 def test_a_bad_link_to_a_lagging_node_is_attributed_to_the_node(link):
-    told = answers(5)
-    told["n2"]["late_ms"] = 70
-    assert found(told) == [], "moderate lag that no peer observes"
-    told["n4"]["links"]["n2"] = told["n2"]["links"]["n4"] = link
-    told["n1"]["links"]["n3"] = told["n3"]["links"]["n1"] = [1, 1, 30, 9, 0, 1]
-    assert [what.partition(",")[0] for what in found(told)] == [
+    replies = healthy_replies(5)
+    replies["n2"]["late_ms"] = 70
+    assert finding_texts(replies) == [], "moderate lag that no peer observes"
+    replies["n4"]["links"]["n2"] = replies["n2"]["links"]["n4"] = link
+    replies["n1"]["links"]["n3"] = replies["n3"]["links"]["n1"] = [1, 1, 30, 9, 0, 1]
+    assert [what.partition(",")[0] for what in finding_texts(replies)] == [
         "n2 is slow: its process stalls repeatedly",
         "the link between n1 and n3 is losing messages",
     ]
 
 
 def test_lag_during_a_restart_is_not_reported():
-    told = answers(3)
-    told["n2"]["late_ms"] = 400
+    replies = healthy_replies(3)
+    replies["n2"]["late_ms"] = 400
     for name in ("n1", "n3"):
-        told["n2"]["links"][name][2] = 5
-    assert found(told) == []
+        replies["n2"]["links"][name][2] = 5
+    assert finding_texts(replies) == []
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 14])
@@ -243,30 +243,30 @@ def test_a_ring_under_load_is_healthy(count: int, busy_ms: tuple[int, int, int])
     rng = random.Random(count)
     least_ms, usual_ms, most_ms = busy_ms
     for _ in range(100):
-        told = answers(count)
-        for answer in told.values():
+        replies = healthy_replies(count)
+        for answer in replies.values():
             answer["late_ms"] = rng.randrange(5, 45)
             for other in answer["links"]:
                 ms = rng.randrange(least_ms, usual_ms)
                 if other == "n2":
                     ms = rng.randrange(usual_ms, most_ms)
                 answer["links"][other] = [ms, 1, 30, rng.randrange(3), 0, rng.randrange(1, 30)]
-        assert found(told) == []
+        assert finding_texts(replies) == []
 
 
 def test_distance_is_no_fault() -> None:
-    told = answers(5)
+    replies = healthy_replies(5)
     for name in ("n1", "n2", "n3"):
         for far in ("n4", "n5"):
-            told[name]["links"][far] = told[far]["links"][name] = [182, 180, 30, 0, 0, 182]
-    assert found(told) == []
+            replies[name]["links"][far] = replies[far]["links"][name] = [182, 180, 30, 0, 0, 182]
+    assert finding_texts(replies) == []
 
 
 def test_a_far_node_whose_network_became_slow_is_named() -> None:
-    told = answers(5)
+    replies = healthy_replies(5)
     for name in ("n1", "n2", "n3", "n4"):
-        told[name]["links"]["n5"] = told["n5"]["links"][name] = [280, 80, 30, 0, 0, 280]
-    assert found(told) == ["n5 is slow for all peers: its responses are delayed or lost"]
+        replies[name]["links"]["n5"] = replies["n5"]["links"][name] = [280, 80, 30, 0, 0, 280]
+    assert finding_texts(replies) == ["n5 is slow for all peers: its responses are delayed or lost"]
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
@@ -275,12 +275,12 @@ def test_a_far_node_whose_network_became_slow_is_named() -> None:
     [([250, 240, 30, 0, 0, 250], "is slow"), ([1, 1, 30, 6, 0, 1], "is losing messages")],
 )
 def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], word: str) -> None:
-    told = answers(count)
-    told["n1"]["links"]["n2"] = told["n2"]["links"]["n1"] = link
+    replies = healthy_replies(count)
+    replies["n1"]["links"]["n2"] = replies["n2"]["links"]["n1"] = link
     if count == 2:
         link = [250, 1, 30, 0, 0, 250] if word == "is slow" else link
-        told["n1"]["links"]["n2"] = told["n2"]["links"]["n1"] = link
-    what = found(told)
+        replies["n1"]["links"]["n2"] = replies["n2"]["links"]["n1"] = link
+    what = finding_texts(replies)
     beside = ", although other nodes reach both normally" if count > 2 else ""
     assert what == [f"the link between n1 and n2 {word}{beside}"]
 
@@ -288,39 +288,39 @@ def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], wor
 @pytest.mark.parametrize("state", ["up", "suspect"])
 def test_a_link_in_retransmission_backoff_is_reported(state: str) -> None:
     """TCP backs off after each loss, so at times there are no responses at all."""
-    told = answers(5)
+    replies = healthy_replies(5)
     for one, other in (("n1", "n3"), ("n3", "n1")):
-        told[one]["links"][other][4] = 6
-        told[one]["peers"][other] = state
-    assert found(told) == [
+        replies[one]["links"][other][4] = 6
+        replies[one]["peers"][other] = state
+    assert finding_texts(replies) == [
         "the link between n1 and n3 is losing messages, although other nodes reach both normally"
     ]
 
 
 def test_too_few_probes_produce_no_finding() -> None:
-    told = answers(3)
+    replies = healthy_replies(3)
     for name in ("n1", "n3"):
-        told[name]["links"]["n2"] = [250, 1, 14, 4, 0, 250]
-    assert found(told) == []
+        replies[name]["links"]["n2"] = [250, 1, 14, 4, 0, 250]
+    assert finding_texts(replies) == []
 
 
 def test_a_link_that_is_broken_one_way_is_named() -> None:
     """Messages arrive in one direction only, so neither node gets responses."""
-    told = answers(5)
-    told["n1"]["links"]["n3"][4] = told["n3"]["links"]["n1"][4] = 9
-    told["n3"]["peers"]["n1"] = "down"
-    facts = Facts(survey_of(told), Membership({}, {}, []))
+    replies = healthy_replies(5)
+    replies["n1"]["links"]["n3"][4] = replies["n3"]["links"]["n1"][4] = 9
+    replies["n3"]["peers"]["n1"] = "down"
+    facts = Facts(survey_of(replies), Membership({}, {}, []))
     (finding,) = links(facts)
     assert finding.what.startswith("n1 and n3 cannot reach each other")
-    told["n1"]["links"]["n3"][4] = 0  # n3 has just started and has not yet heard from n1
+    replies["n1"]["links"]["n3"][4] = 0  # n3 has just started and has not yet heard from n1
     assert not [*links(facts)]
 
 
 def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
-    told = answers(3)
-    for answer in told.values():
+    replies = healthy_replies(3)
+    for answer in replies.values():
         del answer["links"], answer["late_ms"]
-    assert found(told) == []
+    assert finding_texts(replies) == []
 
 
 # --- command output -------------------------------------------------------------------------------
@@ -335,8 +335,8 @@ class Measured(FakeRing):
 
     def _status(self, name: str) -> dict[str, Any]:
         others = [other for other in self.nodes if other != name]
-        told = {other: self.odd.get((name, other), [2, 0, 30, 0, 0, 2]) for other in others}
-        return super()._status(name) | {"links": told, "late_ms": 1}
+        stats = {other: self.odd.get((name, other), [2, 0, 30, 0, 0, 2]) for other in others}
+        return super()._status(name) | {"links": stats, "late_ms": 1}
 
 
 Show = Callable[..., tuple[Measured, Callable[..., str]]]
@@ -344,27 +344,27 @@ Show = Callable[..., tuple[Measured, Callable[..., str]]]
 
 @pytest.fixture
 def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
-    def made(*names: str) -> tuple[Measured, Callable[..., str]]:
+    def create(*names: str) -> tuple[Measured, Callable[..., str]]:
         ring = Measured([*names])
         monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
         monkeypatch.delenv("DYNAMO_URL", raising=False)
         monkeypatch.setenv("COLUMNS", "80")
         monkeypatch.setattr(sys, "stdin", io.StringIO(""))
 
-        def said(*argv: str, code: int = exits.OK) -> str:
+        def run(*argv: str, code: int = exits.OK) -> str:
             capsys.readouterr()
             assert main([*argv]) == code
             out, err = capsys.readouterr()
             assert "--json" in argv or max(map(len, out.splitlines()), default=0) <= 80
             return out if code == exits.OK else out + err
 
-        return ring, said
+        return ring, run
 
-    return made
+    return create
 
 
 def test_the_matrix_has_a_cell_for_each_direction(show: Show) -> None:
-    ring, said = show("n1", "n2", "n3", "n4", "n5")
+    ring, run = show("n1", "n2", "n3", "n4", "n5")
     ring.odd = {
         ("n1", "n2"): [0, 0, 30, 0, 0, 0],
         ("n1", "n4"): [1, 0, 30, 6, 0, 1],
@@ -373,7 +373,7 @@ def test_the_matrix_has_a_cell_for_each_direction(show: Show) -> None:
         ("n4", "n1"): [-1, -1, 0, 0, 0, -1],
     }
     ring.nodes["n5"].state = "down"
-    text = said("links")
+    text = run("links")
     assert [line.split() for line in text.splitlines()[:6]] == [
         ["n1", "n2", "n3", "n4", "n5"],
         ["n1", "-", "<1", "2", "lost", "20", "%", "down"],
@@ -386,20 +386,20 @@ def test_the_matrix_has_a_cell_for_each_direction(show: Show) -> None:
 
 
 def test_three_nodes_need_no_more_than_a_table(show: Show) -> None:
-    _, said = show("n1", "n2", "n3")
-    assert said("links") == (
+    _, run = show("n1", "n2", "n3")
+    assert run("links") == (
         "    n1  n2  n3\nn1   -   2   2\nn2   2   -   2\nn3   2   2   -\n\n"
         "Probe round-trip times in ms, from row to column.\n"
     )
 
 
 def test_fourteen_nodes_fit_and_long_names_are_numbered(show: Show) -> None:
-    _, said = show(*(f"n{at}" for at in range(1, 15)))
-    assert said("links").count("n14") == 2
+    _, run = show(*(f"n{at}" for at in range(1, 15)))
+    assert run("links").count("n14") == 2
     names = [f"storage-eu-west-1a.example-{at}" for at in range(1, 15)]
-    ring, said = show(*names)
+    ring, run = show(*names)
     ring.odd[names[2], names[0]] = ring.odd[names[0], names[2]] = [1, 0, 30, 6, 0, 1]
-    text = said("links")
+    text = run("links")
     rows = [line for line in text.splitlines() if "example-14" in line]
     assert all(line.startswith("14 storage-eu") for line in rows)
     assert sum(line.split().count("2") for line in rows) == 13, "each column is in one block"
@@ -409,25 +409,25 @@ def test_fourteen_nodes_fit_and_long_names_are_numbered(show: Show) -> None:
 
 
 def test_one_node_is_shown_both_ways(show: Show) -> None:
-    ring, said = show("n1", "n2", "n3")
+    ring, run = show("n1", "n2", "n3")
     ring.odd["n1", "n2"] = [33, 0, 30, 0, 0, 33]
-    lines = said("links", "n2").splitlines()
+    lines = run("links", "n2").splitlines()
     assert lines[0] == "n2 and its peers"
     assert [line.split() for line in lines[2:5]] == [
         ["NODE", "INBOUND", "OUTBOUND"],
         ["n1", "33", "2"],
         ["n3", "2", "2"],
     ]
-    assert "there is no member 'n9'" in said("links", "n9", code=exits.REFUSED)
+    assert "there is no member 'n9'" in run("links", "n9", code=exits.REFUSED)
 
 
 def test_a_large_ring_shows_only_outliers(show: Show) -> None:
-    ring, said = show(*(f"n{at}" for at in range(1, 41)))
-    text = said("links")
+    ring, run = show(*(f"n{at}" for at in range(1, 41)))
+    text = run("links")
     assert text.startswith("No node stands out; the median round trip is 2 ms.")
     ring.nodes["n7"].state = "down"
     ring.odd["n3", "n30"] = ring.odd["n30", "n3"] = [90, 0, 30, 0, 0, 90]
-    lines = said("links").splitlines()
+    lines = run("links").splitlines()
     assert [line.split() for line in lines[:3]] == [
         ["n3", "n30"],
         ["n3", "-", "90"],
@@ -438,11 +438,11 @@ def test_a_large_ring_shows_only_outliers(show: Show) -> None:
 
 
 def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
-    ring, said = show("n1", "n2", "n3")
+    ring, run = show("n1", "n2", "n3")
     for name in ("n1", "n3"):
         ring.odd[name, "n2"] = [110, 1, 30, 0, 0, 110]
-    told = json.loads(said("links", "--json"))
-    assert told["links"][0] == {
+    output = json.loads(run("links", "--json"))
+    assert output["links"][0] == {
         "from": "n1",
         "to": "n2",
         "state": "up",
@@ -453,8 +453,8 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         "unanswered": 0,
         "lately_ms": 110,
     }
-    assert len(told["links"]) == 6
-    assert [finding["what"][:10] for finding in told["findings"]] == ["n2 is slow"]
+    assert len(output["links"]) == 6
+    assert [finding["what"][:10] for finding in output["findings"]] == ["n2 is slow"]
 
 
 # --- why a node is down ---------------------------------------------------------------------------
@@ -476,43 +476,43 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
 def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
     knock: str, why: str, fix: str, show: Show
 ) -> None:
-    ring, said = show("n1", "n2", "n3")
+    ring, run = show("n1", "n2", "n3")
     ring.nodes["n3"].state = "down"
-    assert "n3 is down; all keys" in " ".join(said("status").split()), "no cause is known yet"
+    assert "n3 is down; all keys" in " ".join(run("status").split()), "no cause is known yet"
     ring.knocks["n3"] = knock
     for argv in (["status"], ["health"]):
-        text = " ".join(said(*argv, code=exits.UNHEALTHY if argv == ["health"] else 0).split())
+        text = " ".join(run(*argv, code=exits.UNHEALTHY if argv == ["health"] else 0).split())
         assert f"n3 is down: {why}" in text
-    (finding,) = json.loads(said("status", "--json"))["findings"]
+    (finding,) = json.loads(run("status", "--json"))["findings"]
     assert why in finding["what"]
     assert fix in finding["fix"]
 
 
 def test_each_down_node_has_its_own_reason(show: Show) -> None:
-    ring, said = show("n1", "n2", "n3", "n4", "n5")
+    ring, run = show("n1", "n2", "n3", "n4", "n5")
     ring.nodes["n4"].state = ring.nodes["n5"].state = "down"
     ring.knocks = {"n4": OPEN, "n5": SILENT}
-    told = json.loads(said("status", "--json"))
-    assert [text[:30] for text in told["problems"][:2]] == [
+    output = json.loads(run("status", "--json"))
+    assert [text[:30] for text in output["problems"][:2]] == [
         "n4: its port is open, but the ",
         "n5: its machine is unreachable",
     ]
-    assert told["findings"][0]["fix"].startswith(
+    assert output["findings"][0]["fix"].startswith(
         "restore the machines or network connections of n5"
     )
-    assert "kill the hung processes of n4" in told["findings"][0]["fix"]
+    assert "kill the hung processes of n4" in output["findings"][0]["fix"]
 
 
 def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
-    told = answers(5)
-    del told["n5"]
-    found = survey_of(answers(5))._replace(answers=told, knocks={"n5": SILENT})
-    (finding,) = nodes(Facts(found, Membership({}, {}, [])))
+    replies = healthy_replies(5)
+    del replies["n5"]
+    survey = survey_of(healthy_replies(5))._replace(answers=replies, knocks={"n5": SILENT})
+    (finding,) = nodes(Facts(survey, Membership({}, {}, [])))
     assert finding.told == (
         "n5 is not responding: it is unreachable from here, but other nodes can reach it"
     )
     assert "between this machine and 127.0.0.1:5" in finding.fix
-    (finding,) = nodes(Facts(found._replace(knocks={"n5": OPEN}), Membership({}, {}, [])))
+    (finding,) = nodes(Facts(survey._replace(knocks={"n5": OPEN}), Membership({}, {}, [])))
     assert finding.why == "other nodes can reach it, but this command timed out"
 
 
@@ -534,9 +534,9 @@ def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
             filler.setblocking(False)
             assert filler.connect_ex((host, int(port))) in (0, errno.EINPROGRESS)
         began = time.monotonic()
-        found = knock({"a": there, "b": gone, "c": full}, 0.2)
+        results = knock({"a": there, "b": gone, "c": full}, 0.2)
         assert time.monotonic() - began < 2
-    assert found == {"a": OPEN, "b": REFUSED, "c": SILENT}
+    assert results == {"a": OPEN, "b": REFUSED, "c": SILENT}
 
 
 # --- real nodes -----------------------------------------------------------------------------------
@@ -547,7 +547,7 @@ def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
 def test_gray_failures_are_reported_and_clear_after_recovery(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    def told() -> str:
+    def current_findings() -> str:
         capsys.readouterr()
         main(["status", "--json"])
         return str(json.loads(capsys.readouterr().out)["findings"])
@@ -557,7 +557,7 @@ def test_gray_failures_are_reported_and_clear_after_recovery(
         while True:
             meanwhile()
             if time.monotonic() >= look:
-                findings = told()
+                findings = current_findings()
                 if word in findings or (not word and findings == "[]"):
                     return
                 assert time.monotonic() < deadline, findings

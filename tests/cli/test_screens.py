@@ -39,16 +39,21 @@ class Large(FakeRing):
 
     def _hints(self, name: str) -> dict[str, Any]:
         hints = self.nodes[name].hints.items()
-        told = [
+        entries = [
             {"home": hint_target, "count": count, "bytes": 400 * count}
             for hint_target, count in hints
         ]
-        return {"hints": told}
+        return {"hints": entries}
 
     def _repair(self, name: str) -> dict[str, Any]:
         scrub = {"rows": 1_204_332, "ago_ms": DAY_MS, "found": 3, "hurried": False}
-        told = {"paused": False, "pairs": [["n1", 0, 0, 1204, 0]], "lost": [], "scrub": scrub}
-        return told | {"oldest_ms": DAY_MS, "pulled": 1_204_332, "pushed": 99_120, "bytes": 1 << 26}
+        report = {"paused": False, "pairs": [["n1", 0, 0, 1204, 0]], "lost": [], "scrub": scrub}
+        return report | {
+            "oldest_ms": DAY_MS,
+            "pulled": 1_204_332,
+            "pushed": 99_120,
+            "bytes": 1 << 26,
+        }
 
 
 @pytest.fixture(autouse=True)
@@ -76,17 +81,17 @@ def rows(lines: list[str]) -> list[list[str]]:
 
 def test_status_does_not_truncate_names_addresses_or_hints(capsys):
     lines = screen(capsys, "status")
-    found = rows(lines)
-    assert [row[0] for row in found] == [*NAMES, "n11"]
-    assert [row[1] for row in found] == [f"127.0.0.1:{7001 + at}" for at in range(15)]
-    assert found[2][2:] == ["up", "1,812,204", "120,400", "→", "n10,"]
+    cells = rows(lines)
+    assert [row[0] for row in cells] == [*NAMES, "n11"]
+    assert [row[1] for row in cells] == [f"127.0.0.1:{7001 + at}" for at in range(15)]
+    assert cells[2][2:] == ["up", "1,812,204", "120,400", "→", "n10,"]
     assert f"120,400 → {LONG[1]}" in " ".join(" ".join(lines).split())
 
 
 def test_repair_status_does_not_wrap_numbers(capsys):
-    found = rows(screen(capsys, "repair status"))
-    assert [row[0] for row in found] == NAMES
-    assert found[0] == ["n1", "on", "1d", "0h", "ago", "1,204", "1,204,332", "(66", "%)", "3"]
+    cells = rows(screen(capsys, "repair status"))
+    assert [row[0] for row in cells] == NAMES
+    assert cells[0] == ["n1", "on", "1d", "0h", "ago", "1,204", "1,204,332", "(66", "%)", "3"]
 
 
 @pytest.mark.parametrize("command", ["gossip", "cluster plan"])
@@ -100,8 +105,10 @@ def test_disagreeing_groups_are_listed_in_natural_order(ring, capsys):
     for name in ("n10", "n2", "n9"):
         ring.nodes[name].hash = "other"
         ring.nodes[name].state = "up"
-    told = " ".join(" ".join(screen(capsys, "status")).split())
-    assert f"not all agree: n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in told
+    output = " ".join(" ".join(screen(capsys, "status")).split())
+    assert (
+        f"not all agree: n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in output
+    )
 
 
 def test_ring_and_hints_do_not_truncate_names(capsys):
@@ -113,8 +120,8 @@ def test_ring_and_hints_do_not_truncate_names(capsys):
 def test_narrow_table_drops_optional_columns_before_splitting_words(monkeypatch):
     def drawn(columns: int) -> str:
         monkeypatch.setenv("COLUMNS", str(columns))
-        made = show.table(["NODE", ">KEYS", "HOLDS"], [["n1", "1,000", "a b, c d"]], ["KEYS"])
-        return "\n".join(line.rstrip() for line in lines_of(made))
+        table = show.table(["NODE", ">KEYS", "HOLDS"], [["n1", "1,000", "a b, c d"]], ["KEYS"])
+        return "\n".join(line.rstrip() for line in lines_of(table))
 
     assert drawn(40) == "NODE   KEYS  HOLDS\nn1    1,000  a b, c d"
     assert drawn(18) == "NODE   KEYS  HOLDS\nn1    1,000  a b,\n             c d"

@@ -61,7 +61,7 @@ def test_the_timeline_reports_each_change_once():
     def poll():
         facts = facts_of(ring)
         timeline.events.clear()
-        timeline.record(next(clock), facts.found, problems(facts))
+        timeline.record(next(clock), facts.survey, problems(facts))
         return [event.text for event in timeline.events]
 
     assert poll() == ["Started monitoring 3 nodes"]
@@ -79,7 +79,7 @@ def test_a_brief_finding_is_one_event_and_a_harmless_one_is_none():
     for now_s, (state, hints) in enumerate([("up", {}), ("down", {"n3": 5}), ("up", {})]):
         ring.nodes["n3"].state, ring.nodes["n1"].hints = state, hints
         facts = facts_of(ring)
-        timeline.record(now_s, facts.found, problems(facts))
+        timeline.record(now_s, facts.survey, problems(facts))
     assert [(x.at, x.text) for x in timeline.events][1:] == [(1, "Briefly: n3 is down")]
 
 
@@ -94,7 +94,7 @@ def test_a_truncated_matrix_keeps_the_node_that_is_down():
 def test_an_even_network_partition_is_not_reported_as_unwritable():
     ring = LargeRing(5)  # n5 is down
     facts = facts_of(ring)
-    for name, answer in facts.found.answers.items():
+    for name, answer in facts.survey.answers.items():
         answer["peers"] |= dict.fromkeys(("n3", "n4") if name < "n3" else ("n1", "n2"), "down")
     result = snapshot(facts, problems(facts), {})
     assert result["verdict"] == "degraded"
@@ -103,7 +103,7 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
     ring = Troubled()
-    found = facts_of(ring).found
+    survey = facts_of(ring).survey
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):
-        keys.inspect(admin_of(ring)._connection, found, "default", "ada", "int:1")
+        keys.inspect(admin_of(ring)._connection, survey, "default", "ada", "int:1")

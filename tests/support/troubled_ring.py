@@ -25,19 +25,19 @@ class Troubled(FakeRing):
         self.twin_is_member = False  # if set, the process at TWIN lists its own address as n3's
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
-        found = super().ring(nodes, timeout)
+        replies = super().ring(nodes, timeout)
         if TWIN in nodes and self.twin_is_member:
-            for member in next(iter(found.values()))[8]:
+            for member in next(iter(replies.values()))[8]:
                 member[2] = 7013 if member[0] == "n3" else member[2]
-        return found
+        return replies
 
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float
     ) -> dict[str, dict[str, Any]]:
         members = {n: x for n, x in nodes.items() if n in self.nodes and str(x) != TWIN}
-        found = super().status(members, what, timeout)
-        found |= {n: self.twin for n, x in nodes.items() if str(x) == TWIN and self.twin}
-        return found
+        replies = super().status(members, what, timeout)
+        replies |= {n: self.twin for n, x in nodes.items() if str(x) == TWIN and self.twin}
+        return replies
 
     def _status(self, name: str) -> dict[str, Any]:
         deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}

@@ -68,11 +68,11 @@ Look = Callable[[Facts], Iterator[Finding]]
 
 
 def copies(facts: Facts) -> Iterator[Finding]:
-    ring = facts.found.ring
+    ring = facts.survey.ring
     count = len(ring.nodes)
     # The ring reply caps n at the node count; each status reports the configured value.
-    told = [answer.get("ring", {}) for answer in facts.found.answers.values()]
-    wanted = max((each.get("copies", 0) for each in told), default=0)
+    rings = [answer.get("ring", {}) for answer in facts.survey.answers.values()]
+    wanted = max((each.get("copies", 0) for each in rings), default=0)
     if count < max(wanted, ring.n):
         yield Finding(
             f"the replication factor is N={wanted or ring.n}, but the ring has only "
@@ -89,7 +89,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
     yield from zone_placement(facts)
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
-        zones.setdefault(facts.known.zone(name), []).append(name)
+        zones.setdefault(facts.membership.zone(name), []).append(name)
     nowhere = zones.pop("", [])
     if zones and nowhere:
         yield Finding(
@@ -109,7 +109,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
 
 
 def hints(facts: Facts) -> Iterator[Finding]:
-    now_s, old, unreachable = time.time(), {}, facts.found.away
+    now_s, old, unreachable = time.time(), {}, facts.survey.away
     for name, answer in facts.hints.items():
         for hint in answer["hints"]:
             target = hint["home"]
@@ -131,7 +131,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 nodes=(name, target),
             )
     waiting = {
-        target: count for target, count in facts.found.hints_for().items() if target not in old
+        target: count for target, count in facts.survey.hints_for().items() if target not in old
     }
     if waiting:
         total = plural(sum(waiting.values()), "hint pending", "hints pending")
@@ -151,7 +151,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
 
 
 def comparing(facts: Facts) -> Iterator[Finding]:
-    unsure = [name for name, x in facts.found.answers.items() if not x.get("ready", True)]
+    unsure = [name for name, x in facts.survey.answers.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
@@ -161,8 +161,8 @@ def comparing(facts: Facts) -> Iterator[Finding]:
             True,
             nodes=tuple(unsure),
         )
-    yield from _behind(facts.found.answers)
-    away = facts.found.away
+    yield from _behind(facts.survey.answers)
+    away = facts.survey.away
     for name, answer in facts.repair.items():
         for peer, count in answer.get("missed", {}).items():
             yield Finding(
@@ -239,7 +239,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-    for name, answer in facts.found.answers.items():
+    for name, answer in facts.survey.answers.items():
         if answer.get("corrupt") and name not in lost:
             damaged = plural(answer["corrupt"], "corrupt record")
             yield Finding(
@@ -254,7 +254,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
 
 
 def losses(facts: Facts) -> Iterator[Finding]:
-    for name, answer in facts.found.answers.items():
+    for name, answer in facts.survey.answers.items():
         if gone := gone_keys(answer):
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(gone)}, and no other node has them",
@@ -276,10 +276,10 @@ def losses(facts: Facts) -> Iterator[Finding]:
 
 
 def tombstones(facts: Facts) -> Iterator[Finding]:
-    keys, since_ms, kept = facts.found.deleted()
+    keys, since_ms, kept = facts.survey.deleted()
     age_s = time.time() - since_ms / 1000
     if keys and kept and age_s > TOMBSTONE_S:
-        gone = [name for name in kept if name in facts.found.away]
+        gone = [name for name in kept if name in facts.survey.away]
         yield Finding(
             f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{duration_text(age_s)}: {'; '.join(kept.values())}",
@@ -291,7 +291,7 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
 
 
 def aside(facts: Facts) -> Iterator[Finding]:
-    for name, (count, _) in facts.found.set_aside.items():
+    for name, (count, _) in facts.survey.set_aside.items():
         yield Finding(
             f"{kept_aside(name, count)}: it missed a tombstone purge, so it cannot distinguish "
             "live keys from deleted ones",
@@ -330,7 +330,7 @@ def transfers(facts: Facts) -> Iterator[Finding]:
 
 
 def disks(facts: Facts) -> Iterator[Finding]:
-    for name, error in facts.found.directory_errors.items():
+    for name, error in facts.survey.directory_errors.items():
         yield Finding(
             f"{name} is rejecting writes: {error}",
             f"make the directory available again and restart {name}; with an empty directory, it "
@@ -338,7 +338,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             level=DEGRADED,
             nodes=(name,),
         )
-    for name in facts.found.full:
+    for name in facts.survey.full:
         yield Finding(
             f"{name} is rejecting writes: its disk is full",
             f"free disk space on {name}, and writes resume immediately; or move data off "
@@ -349,7 +349,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             nodes=(name,),
         )
     for name in facts.metrics:
-        if name in facts.found.full:
+        if name in facts.survey.full:
             continue
         free = facts.figure(name, "dynamo_disk_free_bytes")
         whole = facts.figure(name, "dynamo_disk_size_bytes")

@@ -18,32 +18,32 @@ SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 def collect_basic(connection: AdminConnection) -> Facts:
     """Collect the replies that `status` and `health` need."""
-    found = survey(connection)
-    if silent := {name: found.ring.nodes[name] for name in found.silent}:
-        found = found._replace(
+    ring_survey = survey(connection)
+    if silent := {name: ring_survey.ring.nodes[name] for name in ring_survey.silent}:
+        ring_survey = ring_survey._replace(
             knocks=connection.transport.knock(
                 silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
             )
         )
-    facts = Facts(found, membership(connection, found))
-    if any(answer.get("corrupt") for answer in found.answers.values()):
+    facts = Facts(ring_survey, membership(connection, ring_survey))
+    if any(answer.get("corrupt") for answer in ring_survey.answers.values()):
         # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=query_supported(connection, found, reports.REPAIR))
+        return facts._replace(repair=query_supported(connection, ring_survey, reports.REPAIR))
     return facts
 
 
 def collect_all(connection: AdminConnection) -> Facts:
     """Collect the input of every check."""
     facts = collect_basic(connection)
-    found = facts.found
+    survey = facts.survey
     # In parallel, so that a node that fails after the survey costs one timeout rather than five.
-    with ThreadPoolExecutor(max(1, SOCKETS_MAX // len(found.ring.nodes))) as pool:
-        metrics = pool.submit(query_supported, connection, found, reports.METRICS)
-        hints = pool.submit(query_supported, connection, found, reports.HINTS)
-        transfers = pool.submit(query_supported, connection, found, reports.TRANSFERS)
-        groups = pool.submit(_large_groups, connection, found)
+    with ThreadPoolExecutor(max(1, SOCKETS_MAX // len(survey.ring.nodes))) as pool:
+        metrics = pool.submit(query_supported, connection, survey, reports.METRICS)
+        hints = pool.submit(query_supported, connection, survey, reports.HINTS)
+        transfers = pool.submit(query_supported, connection, survey, reports.TRANSFERS)
+        groups = pool.submit(_large_groups, connection, survey)
         repair = pool.submit(
-            lambda: facts.repair or query_supported(connection, found, reports.REPAIR)
+            lambda: facts.repair or query_supported(connection, survey, reports.REPAIR)
         )
     return facts._replace(
         metrics=metrics.result(),
@@ -54,17 +54,17 @@ def collect_all(connection: AdminConnection) -> Facts:
     )
 
 
-def _large_groups(connection: AdminConnection, found: Survey) -> dict[str, reports.LargeGroups]:
+def _large_groups(connection: AdminConnection, survey: Survey) -> dict[str, reports.LargeGroups]:
     """Ask for oversized groups, with their names if the access key may read data."""
-    replies = query_supported(connection, found, reports.LARGE_GROUPS)
+    replies = query_supported(connection, survey, reports.LARGE_GROUPS)
     if any(reply["groups"] for reply in replies.values()):
         with suppress(AccessDenied):
-            return query_supported(connection, found, reports.LARGE_GROUPS_NAMED) or replies
+            return query_supported(connection, survey, reports.LARGE_GROUPS_NAMED) or replies
     return replies
 
 
 def query_supported(
-    connection: AdminConnection, found: Survey, what: reports.Query[reports.Reply]
+    connection: AdminConnection, survey: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query, dropping the empty replies of nodes that do not support it."""
-    return {name: answer for name, answer in ask_those(connection, found, what).items() if answer}
+    return {name: answer for name, answer in ask_those(connection, survey, what).items() if answer}

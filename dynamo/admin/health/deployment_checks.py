@@ -13,7 +13,7 @@ SEEDS_SHOWN = 3
 
 def bootstrap(facts: Facts) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
-    answers = facts.found.answers
+    answers = facts.survey.answers
     if foreign := {name for answer in answers.values() for name in answer.get("foreign", ())}:
         rejected = tuple(sorted(foreign, key=natural_order))
         yield Finding(
@@ -29,7 +29,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
     for name in [name for name, answer in answers.items() if answer.get("sole_founder")]:
         others = [
             member["peer"]
-            for other, member in facts.known.members.items()
+            for other, member in facts.membership.members.items()
             if other != name and member["status"] == "in"
         ]
         if others:
@@ -48,7 +48,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
 def ignored_settings(facts: Facts) -> Iterator[Finding]:
     """Report configured values that the ring's stored settings override."""
     nodes: dict[tuple[str, int, int], list[str]] = {}
-    for node, answer in facts.found.answers.items():
+    for node, answer in facts.survey.answers.items():
         for name, value in answer.get("ignored_settings", {}).items():
             nodes.setdefault((name, value, answer["settings"][name]), []).append(node)
     for (name, value, stored), names in nodes.items():
@@ -65,9 +65,9 @@ def ignored_settings(facts: Facts) -> Iterator[Finding]:
 
 def zones(facts: Facts) -> Iterator[Finding]:
     """Report replicas that were placed before their nodes' zones were set."""
-    ring, known = facts.found.ring, facts.known
-    zone = {name: known.zone(name) for name in ring.nodes}
-    if known.moving or known.running or not all(zone.values()):
+    ring, membership = facts.survey.ring, facts.membership
+    zone = {name: membership.zone(name) for name in ring.nodes}
+    if membership.moving or membership.running or not all(zone.values()):
         return
     count = len({*zone.values()})
     crowded = sum(

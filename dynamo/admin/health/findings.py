@@ -40,15 +40,15 @@ class Finding(NamedTuple):
 
     def as_json(self) -> dict[str, Any]:
         """Return the finding as it appears in --json output."""
-        told = {"what": self.told, "fix": self.fix, "means": self.means}
-        return told | {"level": self.level, "passes": self.passes, "nodes": [*self.nodes]}
+        fields = {"what": self.told, "fix": self.fix, "means": self.means}
+        return fields | {"level": self.level, "passes": self.passes, "nodes": [*self.nodes]}
 
 
 class Facts(NamedTuple):
     """Replies by node name. A field is empty if that query was not made."""
 
-    found: Survey
-    known: Membership
+    survey: Survey
+    membership: Membership
     metrics: dict[str, reports.Metrics] = {}  # noqa: RUF012
     repair: dict[str, reports.Repair] = {}  # noqa: RUF012
     hints: dict[str, reports.Hints] = {}  # noqa: RUF012

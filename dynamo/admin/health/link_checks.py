@@ -56,53 +56,55 @@ class Way(reports.LinkStats):
         return self.lost / self.probes if self.lost >= LOST_MIN else 0.0
 
 
-def way(found: Survey, one: str, other: str) -> Way | None:
+def way(survey: Survey, one: str, other: str) -> Way | None:
     """Return probe statistics, or None if `one` did not respond or is too old to report them."""
-    told = found.answers[one].get("links", {}).get(other) if one in found.answers else None
-    return Way(*told[:6]) if told else None
+    fields = survey.answers[one].get("links", {}).get(other) if one in survey.answers else None
+    return Way(*fields[:6]) if fields else None
 
 
-def _between(found: Survey, one: str, other: str) -> list[Way]:
+def _between(survey: Survey, one: str, other: str) -> list[Way]:
     """Return the statistics for each direction between two nodes that has enough samples."""
     pairs = ((one, other), (other, one))
-    return [told for pair in pairs if (told := _judged(found, *pair)) is not None]
+    return [stats for pair in pairs if (stats := _judged(survey, *pair)) is not None]
 
 
-def _judged(found: Survey, one: str, other: str) -> Way | None:
-    told = way(found, one, other)
-    heard = one in found.answers and found.answers[one]["peers"].get(other, "down") != "down"
-    return told if told is not None and told.known and heard and other in found.answers else None
+def _judged(survey: Survey, one: str, other: str) -> Way | None:
+    stats = way(survey, one, other)
+    heard = one in survey.answers and survey.answers[one]["peers"].get(other, "down") != "down"
+    return (
+        stats if stats is not None and stats.known and heard and other in survey.answers else None
+    )
 
 
 def speed(facts: Facts) -> Iterator[Finding]:
     """Nodes and links that are slow or lose messages."""
-    found = facts.found
-    names = [*found.answers]
+    survey = facts.survey
+    names = [*survey.answers]
     asking = min(len(names) - 1, ASKERS_MAX)
     columns = {}
     for at, name in enumerate(names):
         askers = (names + names)[at + 1 : at + 1 + asking]
-        told = [each for one in askers if (each := _judged(found, one, name)) is not None]
-        if told:
-            columns[name] = told
-    late = _late(found)
+        inbound = [each for one in askers if (each := _judged(survey, one, name)) is not None]
+        if inbound:
+            columns[name] = inbound
+    late = _late(survey)
     # Use a lower threshold for a node that reports event loop lag itself.
-    stopped = _standing_out(columns, lambda told: told.ms - told.least_ms, SLOW_MS / 2)
-    stopped += [name for name, ms in late.items() if ms >= SEVERE_LAG_MS and _settled(found, name)]
+    stopped = _standing_out(columns, lambda link: link.ms - link.least_ms, SLOW_MS / 2)
+    stopped += [name for name, ms in late.items() if ms >= SEVERE_LAG_MS and _settled(survey, name)]
     stopped = [name for name in stopped if name in late]
-    slow = _standing_out(columns, lambda told: told.lately_ms - told.least_ms, SLOW_MS)
-    lossy = _standing_out(columns, lambda told: told.share_lost, LOST)
+    slow = _standing_out(columns, lambda link: link.lately_ms - link.least_ms, SLOW_MS)
+    lossy = _standing_out(columns, lambda link: link.share_lost, LOST)
     degraded = {*stopped, *slow, *lossy}
-    links = dict(_links(found, [name for name in names if name not in degraded]))
+    links = dict(_links(survey, [name for name in names if name not in degraded]))
     # Lag at either end explains a bad link.
     degraded.update(name for pair in links for name in pair if name in late)
     yield from (_node(name, name in late) for name in names if name in degraded)
     yield from (finding for pair, finding in links.items() if degraded.isdisjoint(pair))
 
 
-def _late(found: Survey) -> dict[str, int]:
+def _late(survey: Survey) -> dict[str, int]:
     """Return the event loop lag of the nodes that report much more of it than the others."""
-    late = {name: answer.get("late_ms", 0) for name, answer in found.answers.items()}
+    late = {name: answer.get("late_ms", 0) for name, answer in survey.answers.items()}
     return {
         name: ms
         for name, ms in late.items()
@@ -111,9 +113,9 @@ def _late(found: Survey) -> dict[str, int]:
     }
 
 
-def _settled(found: Survey, name: str) -> bool:
+def _settled(survey: Survey, name: str) -> bool:
     """Whether a node has run long enough that startup does not dominate its statistics."""
-    return any(_judged(found, name, peer) for peer in found.answers[name].get("links", {}))
+    return any(_judged(survey, name, peer) for peer in survey.answers[name].get("links", {}))
 
 
 def _standing_out(
@@ -123,17 +125,17 @@ def _standing_out(
 
     If only one observer sees a problem, the link is at fault rather than the node.
     """
-    told = {name: [measure(each) for each in ways] for name, ways in columns.items()}
-    middle = {name: median_low(values) for name, values in told.items()}
-    found = []
-    for name, values in told.items():
+    measurements = {name: [measure(each) for each in ways] for name, ways in columns.items()}
+    middle = {name: median_low(values) for name, values in measurements.items()}
+    outliers = []
+    for name, values in measurements.items():
         most = sorted(values)[len(values) // 4]
         if fmean(values) >= floor and most >= floor / 3:
             others = [value for other, value in middle.items() if other != name]
             usual = median_low(others or [0])
             if fmean(values) >= TIMES * usual and most >= 2 * usual:
-                found.append(name)
-    return found
+                outliers.append(name)
+    return outliers
 
 
 def _node(name: str, late: bool) -> Finding:
@@ -158,16 +160,16 @@ def _node(name: str, late: bool) -> Finding:
     )
 
 
-def _links(found: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], Finding]]:
-    for one, other in islice(_doubtful(found, names), LINKS_MAX):
-        both = _between(found, one, other)
-        if not both or one_way(found, one, other):
+def _links(survey: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], Finding]]:
+    for one, other in islice(_doubtful(survey, names), LINKS_MAX):
+        both = _between(survey, one, other)
+        if not both or one_way(survey, one, other):
             continue
         thirds = islice((name for name in names if name not in (one, other)), THIRDS_MAX)
         beside = [
             (near, far)
             for third in thirds
-            if (near := _between(found, one, third)) and (far := _between(found, third, other))
+            if (near := _between(survey, one, third)) and (far := _between(survey, third, other))
         ]
         detours_ms = [_quickest(near) + _quickest(far) for near, far in beside]
         took_ms, longest_ms = _quickest(both), SLOW_ALONE_MS
@@ -194,13 +196,13 @@ def _links(found: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], F
         yield (one, other), finding
 
 
-def _doubtful(found: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
+def _doubtful(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the pairs in which either node reports latency or loss."""
     place = {name: at for at, name in enumerate(names)}
     seen = set()
     for one in names:
-        for other, told in found.answers[one].get("links", {}).items():
-            link = Way(*told[:6])
+        for other, fields in survey.answers[one].get("links", {}).items():
+            link = Way(*fields[:6])
             ill = (
                 link.lately_ms >= SLOW_MS
                 or link.lost >= LOST_MIN
@@ -226,10 +228,10 @@ def _stuck(ways: list[Way]) -> bool:
     return any(each.unanswered >= UNANSWERED_MIN for each in ways)
 
 
-def one_way(found: Survey, one: str, other: str) -> bool:
+def one_way(survey: Survey, one: str, other: str) -> bool:
     """Whether the link between two nodes carries traffic in one direction at most."""
-    answers = found.answers
+    answers = survey.answers
     if answers[one]["peers"].get(other) != "down" != answers[other]["peers"].get(one):
         return False
-    both = way(found, one, other), way(found, other, one)
+    both = way(survey, one, other), way(survey, other, one)
     return all(each is not None and each.unanswered >= UNANSWERED_MIN for each in both)

@@ -41,28 +41,31 @@ AGREED = ("n", "r", "w", "partitions")
 
 def keys(facts: Facts) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need."""
-    found = facts.found
-    away, live = found.away, len(found.ring.nodes) - len(found.away)
-    if len(sides := found.sides()) > 1:
+    survey = facts.survey
+    away, live = survey.away, len(survey.ring.nodes) - len(survey.away)
+    if len(sides := survey.sides()) > 1:
         # Without a majority side, most nodes consider every node down, but each side may write.
         live = max(live, *map(len, sides))
-    gone = f"{who(found)}; " if away else ""
-    full = [name for name in found.full if name not in away]
-    drained = [name for name, answer in found.answers.items() if answer.get("draining")]
-    if live < found.w:
-        need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {found.w}"
+    gone = f"{who(survey)}; " if away else ""
+    full = [name for name in survey.full if name not in away]
+    drained = [name for name, answer in survey.answers.items() if answer.get("draining")]
+    if live < survey.w:
+        need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
         yield Finding(
-            f"{gone}no key can be written: {need}", _start(found), level=CRITICAL, nodes=tuple(away)
+            f"{gone}no key can be written: {need}",
+            _start(survey),
+            level=CRITICAL,
+            nodes=tuple(away),
         )
-    elif live - len(full) < found.w:
+    elif live - len(full) < survey.w:
         yield Finding(
             f"no key can be written: the disks of {join_words(full)} are full",
             f"free disk space on {join_words(full)}: writes resume immediately",
             level=CRITICAL,
             nodes=tuple(full),
         )
-    elif live - len(full) - len(found.directory_errors) < found.w:
-        name, error = next(iter(found.directory_errors.items()))
+    elif live - len(full) - len(survey.directory_errors) < survey.w:
+        name, error = next(iter(survey.directory_errors.items()))
         yield Finding(
             f"no key can be written: {name} is rejecting writes because {error}",
             f"make the directory available again and restart {name}",
@@ -76,11 +79,11 @@ def keys(facts: Facts) -> Iterator[Finding]:
             level=CRITICAL,
             nodes=tuple(drained),
         )
-    elif len(found.sides()) < 2 and (unread := found.partitions_below(found.r)):
-        share = f"{100 * len(unread) / len(found.ring.owners):.0f} %"
+    elif len(survey.sides()) < 2 and (unread := survey.partitions_below(survey.r)):
+        share = f"{100 * len(unread) / len(survey.ring.owners):.0f} %"
         yield Finding(
-            f"{gone}{share} of the keys have fewer than R={found.r} replicas left",
-            _start(found),
+            f"{gone}{share} of the keys have fewer than R={survey.r} replicas left",
+            _start(survey),
             "reads of these keys fail unless they were written during the outage; all keys are "
             "writable",
             CRITICAL,
@@ -88,10 +91,10 @@ def keys(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def who(found: Survey) -> str:
+def who(survey: Survey) -> str:
     """Describe the unavailable nodes."""
-    down = [name for name in found.away if found.state(name) == "down"]
-    silent = [name for name in found.away if name not in down]
+    down = [name for name in survey.away if survey.state(name) == "down"]
+    silent = [name for name in survey.away if name not in down]
     parts = []
     if down:
         parts.append(f"{join_words(down)} {'is' if len(down) == 1 else 'are'} down")
@@ -100,33 +103,33 @@ def who(found: Survey) -> str:
     return ", ".join(parts)
 
 
-def absence(found: Survey, name: str) -> str:
+def absence(survey: Survey, name: str) -> str:
     """Describe one unavailable node."""
-    return f"{name} is down" if found.state(name) == "down" else f"{name} is not responding"
+    return f"{name} is down" if survey.state(name) == "down" else f"{name} is not responding"
 
 
-def why_away(found: Survey, name: str) -> str:
+def why_away(survey: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
-    if name in found.locked_out:
-        version = found.version(name) or "an older version"
+    if name in survey.locked_out:
+        version = survey.version(name) or "an older version"
         return f"it runs {version}, and this ring's key groups need 0.4.0 or later: upgrade it"
-    if refused := _refused_settings(found, name):
+    if refused := _refused_settings(survey, name):
         return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
-    knock = found.knocks.get(name, "")
-    if found.heard(name):  # so it runs, unless that has just changed
-        if knock in (SILENT, NAMELESS):
+    probe = survey.knocks.get(name, "")
+    if survey.heard(name):  # so it runs, unless that has just changed
+        if probe in (SILENT, NAMELESS):
             return "it is unreachable from here, but other nodes can reach it"
-        if knock == OPEN:
+        if probe == OPEN:
             return "other nodes can reach it, but this command timed out"
-    return WHYS.get(knock, "")
+    return WHYS.get(probe, "")
 
 
-def _refused_settings(found: Survey, name: str) -> tuple[str, str] | None:
+def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
     """Describe a node's settings and the ring's, if the node is rejected because they differ.
 
     The ring does not accept the new address of such a node, so it cannot be asked directly.
     """
-    for answer in found.answers.values():
+    for answer in survey.answers.values():
         if theirs := answer.get("refused_settings", {}).get(name):
             ours: dict[str, Any] = dict(answer["settings"])
             keys = [key for key in AGREED if theirs[key] != ours[key]]
@@ -141,9 +144,9 @@ def _upgrade(names: list[str]) -> str:
     return f"upgrade and restart {join_words(names)}, then {suggest.from_node(WAIT)}"
 
 
-def _bring_back(found: Survey, name: str) -> str:
+def _bring_back(survey: Survey, name: str) -> str:
     """What to do about a node that is down and does not answer."""
-    address = found.ring.nodes[name]
+    address = survey.ring.nodes[name]
     start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT)}"
     lost = (
         f"If it will not come back: {suggest.command('cluster remove', name)}, or "
@@ -159,22 +162,22 @@ def _bring_back(found: Survey, name: str) -> str:
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
         NAMELESS: f"look up {address.host} on several machines, and fix name resolution. {lost}",
-    }.get(found.knocks.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
+    }.get(survey.knocks.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
 
 
-def _start(found: Survey) -> str:
-    away = found.away
+def _start(survey: Survey) -> str:
+    away = survey.away
     if not away:  # the ring has become smaller than what a request needs
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
-    if found.locked_out:
-        return _upgrade(found.locked_out)
+    if survey.locked_out:
+        return _upgrade(survey.locked_out)
     for name in away:
-        if refused := _refused_settings(found, name):
+        if refused := _refused_settings(survey, name):
             return f"set {refused[1]} for {name}, and restart it"
     first = ""
-    if off := [name for name in away if found.knocks.get(name) == SILENT]:
+    if off := [name for name in away if survey.knocks.get(name) == SILENT]:
         first = f"restore the machines or network connections of {join_words(off)}; "
-    if hang := [name for name in away if found.knocks.get(name) == OPEN]:
+    if hang := [name for name in away if survey.knocks.get(name) == OPEN]:
         first += f"kill the hung processes of {join_words(hang)}; "
     return (
         f"{first}dynamo node start -c FILE for {join_words(away)}, then {suggest.from_node(WAIT)}"
@@ -182,8 +185,8 @@ def _start(found: Survey) -> str:
 
 
 def nodes(facts: Facts) -> Iterator[Finding]:
-    found = facts.found
-    sides, locked_out = found.sides(), found.locked_out
+    survey = facts.survey
+    sides, locked_out = survey.sides(), survey.locked_out
     if len(sides) > 1:
         yield Finding(
             f"network partition: {sides_text(sides)}",
@@ -193,12 +196,12 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=tuple(chain(*sides)),
         )
-    for name in found.ring.nodes:
-        state, answers = found.state(name), name in found.answers and name not in locked_out
+    for name in survey.ring.nodes:
+        state, answers = survey.state(name), name in survey.answers and name not in locked_out
         if (state == "up" and answers) or (len(sides) > 1 and answers):
             continue
         level = DEGRADED if state == "down" or not answers else RECOVERING
-        goes = facts.known.wish(name) in GONE  # expected once its partitions have moved
+        goes = facts.membership.wish(name) in GONE  # expected once its partitions have moved
         fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
             fix = (
@@ -206,13 +209,13 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             )
         elif name in locked_out:
             fix = _upgrade([name])
-        elif refused := _refused_settings(found, name):
+        elif refused := _refused_settings(survey, name):
             fix = f"set {refused[1]} for {name}, and restart it"
         elif state == "down" and not answers:
-            fix = _bring_back(found, name)
-        elif not answers and found.knocks.get(name) == SILENT and found.heard(name):
+            fix = _bring_back(survey, name)
+        elif not answers and survey.knocks.get(name) == SILENT and survey.heard(name):
             fix = (
-                f"check firewalls and routes between this machine and {found.ring.nodes[name]}, "
+                f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
                 "or run the command on a member's machine"
             )
         elif state == "down":
@@ -223,23 +226,23 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"{name} responds to this command, but most nodes consider it {state}"
             if answers
-            else absence(found, name),
+            else absence(survey, name),
             fix,
             "all keys are readable and writable, and missed writes are stored as hints",
             level,
             goes,
-            found.silent_s(name),
-            why_away(found, name),
+            survey.silent_s(name),
+            why_away(survey, name),
             nodes=(name,),
         )
 
 
 def links(facts: Facts) -> Iterator[Finding]:
-    found = facts.found
-    for side in found.sides():
-        up = [name for name in side if found.state(name) == "up"]
+    survey = facts.survey
+    for side in survey.sides():
+        up = [name for name in side if survey.state(name) == "up"]
         for one, other in combinations(up, 2):
-            if not found.see_each_other(one, other) or one_way(found, one, other):
+            if not survey.see_each_other(one, other) or one_way(survey, one, other):
                 yield Finding(
                     f"{one} and {other} cannot reach each other, although other nodes reach both",
                     "check routes, firewalls and MTU between them; "
@@ -252,20 +255,20 @@ def links(facts: Facts) -> Iterator[Finding]:
 
 
 def names(facts: Facts) -> Iterator[Finding]:
-    for twin in facts.found.twins():
-        if twin.name in facts.found.away and _refused_settings(facts.found, twin.name):
+    for duplicate in facts.survey.twins():
+        if duplicate.name in facts.survey.away and _refused_settings(facts.survey, duplicate.name):
             continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
-            twin.what,
-            twin.fix,
+            duplicate.what,
+            duplicate.fix,
             "all keys are readable and writable on the other nodes",
             DEGRADED,
-            nodes=(twin.name,),
+            nodes=(duplicate.name,),
         )
 
 
 def directories(facts: Facts) -> Iterator[Finding]:
-    for name in facts.found.began_empty:
+    for name in facts.survey.began_empty:
         yield Finding(
             f"{name} {BEGAN_EMPTY}",
             UNMOUNTED,
@@ -275,7 +278,7 @@ def directories(facts: Facts) -> Iterator[Finding]:
 
 
 def requests(facts: Facts) -> Iterator[Finding]:
-    drained = [name for name, answer in facts.found.answers.items() if answer.get("draining")]
+    drained = [name for name, answer in facts.survey.answers.items() if answer.get("draining")]
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
@@ -284,7 +287,7 @@ def requests(facts: Facts) -> Iterator[Finding]:
             RECOVERING,
             nodes=(name,),
         )
-    for name, text in facts.known.refusals().items():
+    for name, text in facts.membership.refusals().items():
         if name not in drained:
             yield Finding(
                 text,
@@ -296,26 +299,26 @@ def requests(facts: Facts) -> Iterator[Finding]:
 
 
 def changes(facts: Facts) -> Iterator[Finding]:
-    running = facts.known.running
+    running = facts.membership.running
     fix = (
         f"{suggest.command('tasks', running[0]['task'], wait=True)}, or "
         f"{suggest.command('transfers')}"
         if running
         else suggest.from_node(WAIT)
     )
-    for text in facts.known.changes():
+    for text in facts.membership.changes():
         yield Finding(
             text,
             fix,
             "all keys are readable and writable",
             CHANGING,
             True,
-            nodes=facts.known.changing_nodes(),
+            nodes=facts.membership.changing_nodes(),
         )
 
 
 def doors(facts: Facts) -> Iterator[Finding]:
-    wide_open = [name for name, x in facts.found.answers.items() if x.get("door") == "open"]
+    wide_open = [name for name, x in facts.survey.answers.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
             f"{join_words(wide_open)} can be reached from other machines without authentication: "
@@ -327,11 +330,11 @@ def doors(facts: Facts) -> Iterator[Finding]:
 
 
 def versions(facts: Facts) -> Iterator[Finding]:
-    runs = facts.found.versions()
+    runs = facts.survey.versions()
     if len(runs) > 1:
-        told = "; ".join(f"{join_words(names)}: {version}" for version, names in runs.items())
+        summary = "; ".join(f"{join_words(names)}: {version}" for version, names in runs.items())
         yield Finding(
-            f"the nodes run different versions: {told}",
+            f"the nodes run different versions: {summary}",
             "finish the rolling upgrade one node at a time, running "
             f"{suggest.command('health', wait='60s')} after each",
             nodes=tuple(chain(*runs.values())),
@@ -339,12 +342,12 @@ def versions(facts: Facts) -> Iterator[Finding]:
 
 
 def settings(facts: Facts) -> Iterator[Finding]:
-    told: dict[str, dict[Any, list[str]]] = {}
-    for node, answer in facts.found.answers.items():
+    nodes_by_value: dict[str, dict[Any, list[str]]] = {}
+    for node, answer in facts.survey.answers.items():
         here = answer.get("settings")  # a node of an older version tells none
         for name, value in ({**here, "durability": answer["durability"]} if here else {}).items():
-            told.setdefault(name, {}).setdefault(value, []).append(node)
-    for name, groups in told.items():
+            nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)
+    for name, groups in nodes_by_value.items():
         if len(groups) < 2:
             continue
         each = [f"{value} at {join_words(nodes)}" for value, nodes in groups.items()]
@@ -376,8 +379,8 @@ def settings(facts: Facts) -> Iterator[Finding]:
 
 
 def clocks(facts: Facts) -> Iterator[Finding]:
-    found = facts.found
-    ahead = found.clocks
+    survey = facts.survey
+    ahead = survey.clocks
     if len(ahead) < 2:
         return
     middle = sorted(ahead.values())[(len(ahead) - 1) // 2]  # as nodes have it: see `ringtime`
@@ -385,7 +388,7 @@ def clocks(facts: Facts) -> Iterator[Finding]:
     off = {
         name: duration_text(round(abs(ahead_s - middle)) or 1)
         for name, ahead_s in ahead.items()
-        if abs(ahead_s - middle) - found.asking_s > SKEW_S
+        if abs(ahead_s - middle) - survey.asking_s > SKEW_S
     }
     if off and len(ahead) == 2:
         (apart,) = off.values()

@@ -37,26 +37,28 @@ class Verdict(NamedTuple):
 
 def verdict(facts: Facts) -> Verdict:
     """Determine the ring's health and its effect on reads and writes."""
-    made = [each for found in findings(facts).values() for each in found if each.level != HEALTHY]
-    made.sort(key=lambda each: -LEVELS.index(each.level))
-    if not made:
-        count = len(facts.found.ring.nodes)
+    ranked = [each for check in findings(facts).values() for each in check if each.level != HEALTHY]
+    ranked.sort(key=lambda each: -LEVELS.index(each.level))
+    if not ranked:
+        count = len(facts.survey.ring.nodes)
         every = "the node is" if count == 1 else f"all {count} nodes are"
-        return Verdict(HEALTHY, f"{every} up, with no pending hints.", made, [])
-    found, worst = facts.found, made[0]
+        return Verdict(HEALTHY, f"{every} up, with no pending hints.", ranked, [])
+    survey, worst = facts.survey, ranked[0]
     what = f"{worst.what}: {worst.why}" if worst.why else worst.what
     text = f"{what}; {worst.means}." if worst.means else f"{what}."
     if worst.level == CHANGING:
         text = "all keys are readable and writable while the ring changes."
     elif worst.level == RECOVERING:
         text = "all keys are readable and writable while the ring recovers."
-    elif worst.level == DEGRADED and len(found.away) > 1 and len(found.sides()) < 2:
+    elif worst.level == DEGRADED and len(survey.away) > 1 and len(survey.sides()) < 2:
         text = (
-            f"{who(found)}; all keys are readable and writable, and missed writes are stored as "
+            f"{who(survey)}; all keys are readable and writable, and missed writes are stored as "
             "hints."
         )
-    said = [absence(found, name) for name in found.away] if who(found) in text else []
-    whys = {name: why_away(found, name) for name in found.away}
+    summarized = [absence(survey, name) for name in survey.away] if who(survey) in text else []
+    whys = {name: why_away(survey, name) for name in survey.away}
     problems = [f"{name}: {why}" for name, why in whys.items() if why and why not in text]
-    problems += [each.what for each in made if each.what not in text and each.what not in said]
-    return Verdict(worst.level, text, made, problems)
+    problems += [
+        each.what for each in ranked if each.what not in text and each.what not in summarized
+    ]
+    return Verdict(worst.level, text, ranked, problems)

@@ -133,8 +133,8 @@ def _raw(name: str | bytes) -> bytes:
 @NAME
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
-    held = {bytes.fromhex(one["bucket"]): one for one in list_buckets(shell.connection)}
-    _tell(shell, held.get(_raw(name)) or default_properties(_raw(name)))
+    buckets = {bytes.fromhex(one["bucket"]): one for one in list_buckets(shell.connection)}
+    _tell(shell, buckets.get(_raw(name)) or default_properties(_raw(name)))
 
 
 @command(
@@ -156,15 +156,15 @@ def list_(shell: Shell, with_data: bool = False) -> None:
     if with_data:
         _list_usage(shell)
         return
-    held = list_buckets(shell.connection)
+    buckets = list_buckets(shell.connection)
     if shell.json:
-        shell.emit({"buckets": [properties_json(one) for one in held]})
+        shell.emit({"buckets": [properties_json(one) for one in buckets]})
         return
-    if not held:
+    if not buckets:
         shell.print("No bucket has properties: all use the ring defaults.")
         shell.say("Add --all to list the buckets that hold data.")
         return
-    rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in held]
+    rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
 
 
@@ -183,22 +183,24 @@ def _list_usage(shell: Shell) -> None:
         shell.print("No bucket holds data or has properties.")
 
 
-def _tell(shell: Shell, held: Properties) -> None:
+def _tell(shell: Shell, properties: Properties) -> None:
     if shell.json:
-        shell.emit(properties_json(held))
+        shell.emit(properties_json(properties))
         return
-    shell.print(show.text((_name(held), "bold")))
-    rows = [(field, property_text(held, field), _meaning(held, field)) for field in NAMES]
+    shell.print(show.text((_name(properties), "bold")))
+    rows = [
+        (field, property_text(properties, field), _meaning(properties, field)) for field in NAMES
+    ]
     shell.print(show.table(("PROPERTY", "VALUE", ""), rows))
 
 
-def _name(held: Properties) -> str:
-    return key_text(bytes.fromhex(held["bucket"]))
+def _name(properties: Properties) -> str:
+    return key_text(bytes.fromhex(properties["bucket"]))
 
 
-def _meaning(held: Properties, field: str) -> str:
+def _meaning(properties: Properties, field: str) -> str:
     """One property in words."""
-    value = held[NAMES[field]]
+    value = properties[NAMES[field]]
     given, default = _MEANINGS[field]
     return default if value in (None, CONFLICTS[0]) else given
 

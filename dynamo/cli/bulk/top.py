@@ -61,12 +61,12 @@ def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, l
         columns = [">REQUESTS/S"]
     else:
         with shell.progress_callback() as progress:
-            found = usage.top_keys(
+            largest = usage.top_keys(
                 shell.connection, match, "bytes" if by == "size" else "siblings", limit, progress
             )
         figures = {
             bytes.fromhex(key["key"]): {"bytes": key["bytes"], "siblings": key["siblings"]}
-            for key in found
+            for key in largest
         }
         columns = [">SIZE", ">SIBLINGS"]
     if shell.json:

@@ -79,7 +79,7 @@ def is_free(port: int, host: str = HOST) -> bool:
     return True
 
 
-def find(admin: AdminTransport, key: str, command: str) -> tuple[Near, str] | None:
+def find(transport: AdminTransport, key: str, command: str) -> tuple[Near, str] | None:
     """Return the ring for `command` and how it was found, or None if no ring responds.
 
     `key` is the caller's access key file. Raises ConnectionFailed if the choice is uncertain.
@@ -88,7 +88,7 @@ def find(admin: AdminTransport, key: str, command: str) -> tuple[Near, str] | No
 
     files = _files()
     guesses = {f"{HOST}:{port}": Address(HOST, port) for port in PORTS}
-    near = _answering(admin, key, {at: place for at, (place, _, _) in files.items()} | guesses)
+    near = _answering(transport, key, {at: place for at, (place, _, _) in files.items()} | guesses)
     tags = {tag: file for _, tag, file in files.values()}
     sure = [(ring, f"configured in {tags[tag]}") for tag, ring in near.items() if tag in tags]
     if len(sure) == 1:
@@ -113,27 +113,29 @@ def _files() -> dict[str, tuple[Address, str, Path]]:
     from dynamo.server.config import ConfigError, load
     from dynamo.server.initial_keys import is_loopback
 
-    found: dict[str, tuple[Address, str, Path]] = {}
+    configured: dict[str, tuple[Address, str, Path]] = {}
     files = chain(*(sorted(Path().glob(pattern)) for pattern in ("*.toml", "*/*.toml")))
     for file in islice(files, FILES_MAX):
         with suppress(ConfigError, SecretFileError, OSError):
-            known = load(file, {}, make=False)
-            if known.cluster.secret and is_loopback(known.client.host):
-                found[str(known.client)] = known.client, known.cluster.tag.hex(), file
-    return found
+            settings = load(file, {}, make=False)
+            if settings.cluster.secret and is_loopback(settings.client.host):
+                configured[str(settings.client)] = settings.client, settings.cluster.tag.hex(), file
+    return configured
 
 
-def _answering(admin: AdminTransport, key: str, places: Mapping[str, Address]) -> dict[str, Near]:
+def _answering(
+    transport: AdminTransport, key: str, places: Mapping[str, Address]
+) -> dict[str, Near]:
     """The rings that answer at these addresses, by what tells them apart whatever their names."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
     question = m.Ring(1, int(ANSWER_S * 1000), 0)
-    answers = admin.ask(asked, question, ANSWER_S) if asked else {}
-    found: dict[str, Near] = {}
+    answers = transport.ask(asked, question, ANSWER_S) if asked else {}
+    rings: dict[str, Near] = {}
     for at in asked:
         answer = answers.get(at)
         if isinstance(answer, m.RingIs) and (tag := _tag(at, key)):
-            found.setdefault(tag, _near(at, answer))
-    return found
+            rings.setdefault(tag, _near(at, answer))
+    return rings
 
 
 def _near(at: str, answer: m.RingIs) -> Near:

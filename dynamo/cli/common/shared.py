@@ -155,10 +155,10 @@ class _DiscoveringConnection(AdminConnection):
             return False
         # A script does not read which ring was guessed, so it gets none.
         command = "" if self._shell.json else self._shell.command
-        found = nearby.find(self.transport, self.options().key, command)
-        if found is None:
+        discovered = nearby.find(self.transport, self.options().key, command)
+        if discovered is None:
             return False
-        ring, why = found
+        ring, why = discovered
         self.url = ring.url
         self._shell.say(
             f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
@@ -332,10 +332,10 @@ def command(
         common = _COMMON if ring else _COMMON[:1]
         vars(run)["__click_params__"] = [*reversed(common), *own]
         attributes.setdefault("context_settings", CONTEXT)
-        made: click.Command = click.command(name, cls=HelpFirst, examples=examples, **attributes)(
-            run
-        )
-        return made
+        click_command: click.Command = click.command(
+            name, cls=HelpFirst, examples=examples, **attributes
+        )(run)
+        return click_command
 
     return decorate
 
@@ -353,10 +353,10 @@ def group(
                 click.echo(ctx.get_help())
 
         attributes.setdefault("context_settings", CONTEXT)
-        made: click.Group = click.group(
+        click_group: click.Group = click.group(
             name, cls=Verbs, examples=examples, invoke_without_command=True, **attributes
         )(run)
-        return made
+        return click_group
 
     return decorate
 

@@ -136,10 +136,10 @@ def notes(rows: Iterable[tuple[tuple[str, str], str]]) -> Table:
     """Build a grid of styled labels, each followed by wrapped text."""
     from rich.table import Table
 
-    made = Table.grid(padding=(0, 2, 0, 0))
+    grid = Table.grid(padding=(0, 2, 0, 0))
     for mark, sentence in rows:
-        made.add_row(text(mark), escaped(sentence))
-    return made
+        grid.add_row(text(mark), escaped(sentence))
+    return grid
 
 
 def table(

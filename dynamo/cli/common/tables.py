@@ -50,22 +50,22 @@ def table(
 ) -> Table:
     """Build a table that is at most `width` characters wide (see `show.table`)."""
     cells = [[x if isinstance(x, Text) else Text(escaped(str(x))) for x in row] for row in rows]
-    made = [_Column(name, [row[at] for row in cells]) for at, name in enumerate(columns)]
+    visible = [_Column(name, [row[at] for row in cells]) for at, name in enumerate(columns)]
     for name in spare:
-        if sum(column.least + GAP for column in made) - GAP <= width:
+        if sum(column.least + GAP for column in visible) - GAP <= width:
             break
-        made = [column for column in made if column.name != name]
-    _fit(made, width - GAP * (len(made) - 1))
-    found = Table(box=None, header_style="bold", pad_edge=False, padding=(0, GAP, 0, 0))
-    for column in made:
-        found.add_column(
+        visible = [column for column in visible if column.name != name]
+    _fit(visible, width - GAP * (len(visible) - 1))
+    rich_table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, GAP, 0, 0))
+    for column in visible:
+        rich_table.add_column(
             column.name, justify=column.side, overflow="fold", width=max(column.width, 1)
         )
     for row in zip(
-        *([_broken(x, column.width) for x in column.cells] for column in made), strict=True
+        *([_broken(x, column.width) for x in column.cells] for column in visible), strict=True
     ):
-        found.add_row(*row)
-    return found
+        rich_table.add_row(*row)
+    return rich_table
 
 
 def _fit(columns: list[_Column], room: int) -> None:
@@ -83,7 +83,7 @@ def _broken(cell: Text, width: int) -> Text:
     if cell.cell_len <= width:
         return cell
     breaks, begin, before = [], 0, 0
-    for end in [found.end() for found in re.finditer(", ", cell.plain)] + [len(cell.plain)]:
+    for end in [match.end() for match in re.finditer(", ", cell.plain)] + [len(cell.plain)]:
         if before > begin and len(cell.plain[begin:end].rstrip()) > width:
             breaks.append(before)
             begin = before

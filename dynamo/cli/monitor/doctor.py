@@ -26,31 +26,31 @@ def doctor(shell: Shell) -> int:
     reachable.
     """
     facts = collect_all(shell.connection)
-    found = findings(facts)
-    wrong = [finding for each in found.values() for finding in each if not finding.passes]
+    by_check = findings(facts)
+    problems = [finding for each in by_check.values() for finding in each if not finding.passes]
     if shell.json:
-        told: dict[bool, list[dict[str, Any]]] = {False: [], True: []}
-        for name, each in found.items():
+        by_transience: dict[bool, list[dict[str, Any]]] = {False: [], True: []}
+        for name, each in by_check.items():
             for finding in each:
-                told[finding.passes].append({"check": name, **finding.as_json()})
+                by_transience[finding.passes].append({"check": name, **finding.as_json()})
         checks = [check.name for check in CHECKS]
-        head = {"findings": told[False], "passing": told[True]}
-        shell.emit(head | {"checks": checks, "silent": facts.found.silent})
+        head = {"findings": by_transience[False], "passing": by_transience[True]}
+        shell.emit(head | {"checks": checks, "silent": facts.survey.silent})
     else:
-        _print(shell, facts, found)
-    return exits.UNHEALTHY if wrong else exits.OK
+        _print(shell, facts, by_check)
+    return exits.UNHEALTHY if problems else exits.OK
 
 
-def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
+def _print(shell: Shell, facts: Facts, by_check: dict[str, list[Finding]]) -> None:
     from rich.table import Table
 
     grid = Table.grid(padding=(0, 2, 0, 0))
     grid.add_column(no_wrap=True)
     grid.add_column(no_wrap=True)
     for check in CHECKS:
-        if not found[check.name]:
+        if not by_check[check.name]:
             grid.add_row(show.text(("ok", "green")), check.name, show.text((check.fine, "dim")))
-        for finding in found[check.name]:
+        for finding in by_check[check.name]:
             mark = ("transient", "yellow") if finding.passes else ("PROBLEM", "bold red")
             means = f"; {finding.means}" if finding.means else ""
             grid.add_row(show.text(mark), check.name, show.text(finding.told, means))
@@ -58,10 +58,10 @@ def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
                 grid.add_row("", "", show.text(("Fix: ", "bold"), finding.fix))
     shell.print(grid)
     shell.print()
-    count = sum(not finding.passes for each in found.values() for finding in each)
-    nodes = facts.found.ring.nodes
+    count = sum(not finding.passes for each in by_check.values() for finding in each)
+    nodes = facts.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
-    if facts.found.silent:
-        answered = len(facts.found.answers)
+    if facts.survey.silent:
+        answered = len(facts.survey.answers)
         text += f" {answered} of {len(nodes)} nodes responded; the others were not checked."
     shell.print(show.text(text))

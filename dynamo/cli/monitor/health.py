@@ -40,14 +40,15 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
         raise click.UsageError("--watch cannot be used with --wait or --json")
     if watch:
         _watch(shell)
-    facts, judged = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
+    facts, result = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
     if shell.json:
         shell.emit(
-            {"healthy": judged.level == HEALTHY} | status_json(facts.found, facts.known, judged)
+            {"healthy": result.level == HEALTHY}
+            | status_json(facts.survey, facts.membership, result)
         )
     else:
-        print_verdict(shell, judged, judged.fix)
-    return exits.OK if judged.level == HEALTHY else exits.UNHEALTHY
+        print_verdict(shell, result, result.fix)
+    return exits.OK if result.level == HEALTHY else exits.UNHEALTHY
 
 
 def _reason_printer(shell: Shell) -> ProgressCallback:

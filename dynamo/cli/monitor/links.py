@@ -56,57 +56,57 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     both nodes, so compare it with the others: a slow column indicates a slow node, and a slow pair
     a slow link. `dynamo doctor` reports both and suggests fixes.
     """
-    found = survey(shell.connection)
+    ring_survey = survey(shell.connection)
     for name in nodes:
-        check_member(found.ring.nodes, name)
-    facts = Facts(found, Membership({}, None, []))
-    wrong = [*cuts(facts), *speed(facts)]
+        check_member(ring_survey.ring.nodes, name)
+    facts = Facts(ring_survey, Membership({}, None, []))
+    findings = [*cuts(facts), *speed(facts)]
     if shell.json:
-        shell.emit(_as_json(found, wrong))
+        shell.emit(_as_json(ring_survey, findings))
         return
-    names = [name for name in found.ring.nodes if name in nodes or not nodes]
-    if len(names) == 1 < len(found.ring.nodes):
-        _print_one(shell, found, names[0])
+    names = [name for name in ring_survey.ring.nodes if name in nodes or not nodes]
+    if len(names) == 1 < len(ring_survey.ring.nodes):
+        _print_one(shell, ring_survey, names[0])
     elif len(names) > NODES_MAX and not nodes:
-        _print_odd(shell, found, names)
+        _print_odd(shell, ring_survey, names)
     else:
-        _print_matrix(shell, found, names)
-    if wrong:
+        _print_matrix(shell, ring_survey, names)
+    if findings:
         shell.print()
-        shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in wrong))
-        shell.say(f"\nNext: {wrong[0].fix}")
+        shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in findings))
+        shell.say(f"\nNext: {findings[0].fix}")
 
 
-def _as_json(found: Survey, wrong: list[Finding]) -> dict[str, Any]:
-    told = []
-    for one, answer in found.answers.items():
-        for other in found.ring.nodes:
+def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
+    entries = []
+    for one, answer in survey.answers.items():
+        for other in survey.ring.nodes:
             if other == one:
                 continue
-            known = way(found, one, other)
-            figures = known._asdict() if known else {}
+            stats = way(survey, one, other)
+            fields = stats._asdict() if stats else {}
             state = answer["peers"].get(other)
-            told.append({"from": one, "to": other, "state": state, **figures})
+            entries.append({"from": one, "to": other, "state": state, **fields})
     return {
-        "links": told,
-        "late_ms": {name: answer.get("late_ms") for name, answer in found.answers.items()},
-        "silent": found.silent,
-        "findings": [finding.as_json() for finding in wrong],
+        "links": entries,
+        "late_ms": {name: answer.get("late_ms") for name, answer in survey.answers.items()},
+        "silent": survey.silent,
+        "findings": [finding.as_json() for finding in findings],
     }
 
 
-def link_cell(found: Survey, one: str, other: str) -> Cell:
+def link_cell(survey: Survey, one: str, other: str) -> Cell:
     """Format the link from one node to another."""
-    link = link_summary(found, one, other)
+    link = link_summary(survey, one, other)
     return link.text, LINK_STYLES.get(link.state, "")
 
 
 # --- on the screen --------------------------------------------------------------------------------
 
 
-def _print_matrix(shell: Shell, found: Survey, names: list[str]) -> None:
+def _print_matrix(shell: Shell, survey: Survey, names: list[str]) -> None:
     """Print the matrix. If it is too wide, number the columns and split it into blocks."""
-    cells = [[link_cell(found, one, other) for other in names] for one in names]
+    cells = [[link_cell(survey, one, other) for other in names] for one in names]
     heads, labels = names, names
     if sum(_widths(heads, cells)) + max(map(len, labels)) > show.columns():
         heads = [str(at) for at in range(1, len(names) + 1)]
@@ -153,15 +153,15 @@ def _blocks(widths: list[int], room: int) -> Iterator[tuple[int, int]]:
 
 def _print_legend(shell: Shell, cells: list[Cell]) -> None:
     seen = {text.split(" ")[0] for text, _ in cells}
-    told = ["Probe round-trip times in ms, from row to column."]
-    told += [f"{text}." for mark, text in MARKS.items() if mark in seen]
-    shell.print(show.text(" ".join(told)))
+    sentences = ["Probe round-trip times in ms, from row to column."]
+    sentences += [f"{text}." for mark, text in MARKS.items() if mark in seen]
+    shell.print(show.text(" ".join(sentences)))
 
 
-def _print_one(shell: Shell, found: Survey, name: str) -> None:
+def _print_one(shell: Shell, survey: Survey, name: str) -> None:
     """One node and all others."""
-    others = [other for other in found.ring.nodes if other != name]
-    both = [(link_cell(found, other, name), link_cell(found, name, other)) for other in others]
+    others = [other for other in survey.ring.nodes if other != name]
+    both = [(link_cell(survey, other, name), link_cell(survey, name, other)) for other in others]
     rows = [(other, *map(show.text, cells)) for other, cells in zip(others, both, strict=True)]
     shell.print(show.text((name, "bold"), " and its peers"))
     shell.print()
@@ -170,28 +170,28 @@ def _print_one(shell: Shell, found: Survey, name: str) -> None:
     _print_legend(shell, [cell for cells in both for cell in cells])
 
 
-def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
+def _print_odd(shell: Shell, survey: Survey, names: list[str]) -> None:
     """Print only the outliers of a large ring."""
-    known = {
-        (one, other): told
-        for one in found.answers
+    measured = {
+        (one, other): stats
+        for one in survey.answers
         for other in names
-        if (told := way(found, one, other)) is not None and told.ms >= 0
+        if (stats := way(survey, one, other)) is not None and stats.ms >= 0
     }
-    usual_ms = median_low(each.ms for each in known.values()) if known else 0
-    odd = {name: 0 for name in names if name not in found.away}
+    usual_ms = median_low(each.ms for each in measured.values()) if measured else 0
+    odd = {name: 0 for name in names if name not in survey.away}
     for one in odd:
         for other in odd:
-            link = link_summary(found, one, other)
+            link = link_summary(survey, one, other)
             if link.state not in ("self", "up") or link.ms >= max(SLOW_MS, TIMES * usual_ms):
                 odd[one] += 1
                 odd[other] += 1
     most = sorted((name for name in odd if odd[name]), key=lambda name: -odd[name])[:NODES_MAX]
     if most:
-        _print_matrix(shell, found, [name for name in names if name in most])
+        _print_matrix(shell, survey, [name for name in names if name in most])
         shell.print()
-    if found.away:
-        shell.print(show.text(f"{who(found)}."))
+    if survey.away:
+        shell.print(show.text(f"{who(survey)}."))
     count = f"{len(most)} of {len(odd):,} nodes stand out" if most else "No node stands out"
     shell.print(
         show.text(

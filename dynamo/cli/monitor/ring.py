@@ -49,21 +49,21 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
         key = 0  # all keys of a group have the same replicas
     if key is not None and svg is not None:
         raise click.UsageError("--svg cannot be used with --key")
-    found = survey(shell.connection)
+    ring_survey = survey(shell.connection)
     if key is not None:
-        _show_key(shell, found, key_placement(found.ring, full_key(shell, key, bucket)))
+        _show_key(shell, ring_survey, key_placement(ring_survey.ring, full_key(shell, key, bucket)))
         return
-    known = membership(shell.connection, found)
+    ring_membership = membership(shell.connection, ring_survey)
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
-        svg.write_text(drawn(ringpicture.picture(found, known)), "utf-8")
+        svg.write_text(drawn(ringpicture.picture(ring_survey, ring_membership)), "utf-8")
     if shell.json:
-        shell.emit(_as_json(found, known) | ({"svg": str(svg)} if svg else {}))
+        shell.emit(_as_json(ring_survey, ring_membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
         shell.print(f"Wrote {escaped(str(svg))}")
     else:
-        ringpicture.draw(shell, ringpicture.picture(found, known))
+        ringpicture.draw(shell, ringpicture.picture(ring_survey, ring_membership))
 
 
 # --- a key ----------------------------------------------------------------------------------------
@@ -76,14 +76,14 @@ def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
     return encode_key(shell.connection.options().bucket if bucket is None else bucket, key)
 
 
-def _show_key(shell: Shell, found: Survey, where: dict[str, Any]) -> None:
-    states = found.states()
+def _show_key(shell: Shell, survey: Survey, where: dict[str, Any]) -> None:
+    states = survey.states()
     if shell.json:
         shell.emit(where | {"states": states})
         return
     shell.print(
         f"hash {where['hash'][:4]}…{where['hash'][-2:]}   "
-        f"partition {where['partition']} of {found.ring.partitions:,}"
+        f"partition {where['partition']} of {survey.ring.partitions:,}"
     )
     shell.print(show.text("replicas   ", *_chain(where["owners"], states)))
     if where["fallbacks"]:
@@ -102,8 +102,8 @@ def _chain(names: Sequence[str], states: dict[str, str]) -> list[str | tuple[str
 # --- all keys -------------------------------------------------------------------------------------
 
 
-def _as_json(found: Survey, known: Membership) -> dict[str, Any]:
-    ring, shares = found.ring, found.shares()
+def _as_json(survey: Survey, membership: Membership) -> dict[str, Any]:
+    ring, shares = survey.ring, survey.shares()
     return {
         "cluster": ring.cluster,
         "version": ring.version,
@@ -113,13 +113,13 @@ def _as_json(found: Survey, known: Membership) -> dict[str, Any]:
             {
                 "name": name,
                 "address": str(address),
-                "state": found.state(name),
-                "wish": known.wish(name),
+                "state": survey.state(name),
+                "wish": membership.wish(name),
                 "primary": shares[name][0],
                 "replica": shares[name][1],
             }
             for name, address in ring.nodes.items()
         ],
         "owners": [list(names) for names in ring.owners],
-        "moving": known.moving,
+        "moving": membership.moving,
     }

@@ -65,18 +65,18 @@ class Picture(NamedTuple):
         return self.nodes.get(owners[place]) if place < len(owners) else None
 
 
-def picture(found: Survey, known: Membership) -> Picture:
+def picture(survey: Survey, membership: Membership) -> Picture:
     """Build the diagram's data."""
-    ring, shares, fair = found.ring, found.shares(), fair_shares(found.ring, known)
+    ring, shares, fair = survey.ring, survey.shares(), fair_shares(survey.ring, membership)
     nodes = {}
     for at, name in enumerate(ring.nodes):
         primary, replica = shares[name]
         should = fair.get(name)
         nodes[name] = Share(
             name,
-            known.zone(name),
-            found.state(name),
-            known.wish(name),
+            membership.zone(name),
+            survey.state(name),
+            membership.wish(name),
             SIGNS[at % len(SIGNS)],
             colour(at),
             primary,
@@ -84,8 +84,8 @@ def picture(found: Survey, known: Membership) -> Picture:
             float(replica / should) if should else None,
         )
     per_cell = max(1, -(-len(ring.owners) // CELLS_MAX))
-    moving = frozenset(partition // per_cell for partition in known.moving)
-    return Picture(ring, found.r, found.w, nodes, per_cell, moving)
+    moving = frozenset(partition // per_cell for partition in membership.moving)
+    return Picture(ring, survey.r, survey.w, nodes, per_cell, moving)
 
 
 def colour(at: int) -> str:
@@ -98,13 +98,13 @@ def colour(at: int) -> str:
     return "#" + "".join(f"{round(one + (two - one) * part):02x}" for one, two in pairs)
 
 
-def fair_shares(ring: Topology, known: Membership) -> dict[str, Fraction]:
+def fair_shares(ring: Topology, membership: Membership) -> dict[str, Fraction]:
     """Return each node's ideal share of all keys, given weights, zones and N."""
     from dynamo.core.cluster.planner import Quota
 
     inside = {
         name: (str(member["zone"]), int(member["weight"]))
-        for name, member in known.members.items()
+        for name, member in membership.members.items()
         if member["status"] == "in"
     }
     if not inside:
@@ -116,30 +116,30 @@ def fair_shares(ring: Topology, known: Membership) -> dict[str, Fraction]:
 # --- in the terminal ------------------------------------------------------------------------------
 
 
-def draw(shell: Shell, made: Picture) -> None:
+def draw(shell: Shell, picture: Picture) -> None:
     """Print the node table, then each partition as the symbol of its primary."""
-    shell.print(show.text(*_head(made)))
+    shell.print(show.text(*_head(picture)))
     shell.print()
-    shell.print(_node_table(made))
+    shell.print(_node_table(picture))
     shell.print()
-    _draw_partitions(shell, made)
+    _draw_partitions(shell, picture)
 
 
-def _head(made: Picture) -> list[str | tuple[str, str]]:
-    ring = made.ring
+def _head(picture: Picture) -> list[str | tuple[str, str]]:
+    ring = picture.ring
     return [
         "Cluster ",
         (ring.cluster, "bold"),
-        f"   {plural(len(made.nodes), 'node')}   N={ring.n} R={made.r} W={made.w}   "
+        f"   {plural(len(picture.nodes), 'node')}   N={ring.n} R={picture.r} W={picture.w}   "
         f"ring v{ring.version}   {ring.partitions:,} partitions",
     ]
 
 
-def _node_table(made: Picture) -> Any:
-    zones = any(node.zone for node in made.nodes.values())
-    largest = max((node.replica for node in made.nodes.values()), default=0) or 1
+def _node_table(picture: Picture) -> Any:
+    zones = any(node.zone for node in picture.nodes.values())
+    largest = max((node.replica for node in picture.nodes.values()), default=0) or 1
     rows = []
-    for node in made.nodes.values():
+    for node in picture.nodes.values():
         state = node.state.upper() if node.state == "down" else node.state
         wish = (f", {node.wish}" if node.wish else "", "bold cyan")
         cells: list[Any] = [show.text((f" {node.sign} ", _on(node.colour))), node.name]
@@ -166,24 +166,28 @@ def _bar(part: float, columns: int = 16) -> str:
     return "█" * (halves // 2) + "▌" * (halves % 2)
 
 
-def _draw_partitions(shell: Shell, made: Picture) -> None:
-    cells = made.cells
-    what = "partition" if made.per_cell == 1 else f"{made.per_cell} partitions (the first is shown)"
+def _draw_partitions(shell: Shell, picture: Picture) -> None:
+    cells = picture.cells
+    what = (
+        "partition"
+        if picture.per_cell == 1
+        else f"{picture.per_cell} partitions (the first is shown)"
+    )
     shell.print(f"Primary replicas in ring order, one symbol per {what}:")
     row = _row_cells()
     for start in range(0, len(cells), row):
         parts: list[str | tuple[str, str]] = [(f"{cells[start]:>6,}  ", "dim")]
         for partition in cells[start : start + row]:
-            node = made.owner(partition)
+            node = picture.owner(partition)
             parts.append((node.sign, _on(node.colour)) if node else ".")
         shell.print(show.text(*parts))
         marks = "".join(
-            "^" if start + at in made.moving else " "
+            "^" if start + at in picture.moving else " "
             for at in range(len(cells[start : start + row]))
         ).rstrip()
         if marks:
             shell.print(show.text(" " * LABEL_COLUMNS, (marks, "bold cyan")))
-    if made.moving:
+    if picture.moving:
         shell.print(
             show.text(("^", "bold cyan"), f" moving to other nodes: {suggest.command('transfers')}")
         )

@@ -37,21 +37,21 @@ _STYLE = """\
 _NODE, _ZONE, _STATE, _FIGURES = 34, 156, 244, (384, 468, 590)
 
 
-def svg(made: Picture) -> str:
+def svg(picture: Picture) -> str:
     """Return the SVG document."""
-    height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(made.nodes) + 4))
+    height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(picture.nodes) + 4))
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img">',
-        f"<title>Ring of the cluster {escape(made.ring.cluster)}</title>",
+        f"<title>Ring of the cluster {escape(picture.ring.cluster)}</title>",
         _STYLE,
-        *_hatches(made),
+        *_hatches(picture),
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="12"/>',
-        *_rings(made),
-        *_marks(made),
-        *_scale(made),
-        *_middle(made),
-        *_legend(made),
+        *_rings(picture),
+        *_marks(picture),
+        *_scale(picture),
+        *_middle(picture),
+        *_legend(picture),
         "</svg>",
     ]
     return "\n".join(lines) + "\n"
@@ -60,15 +60,15 @@ def svg(made: Picture) -> str:
 # --- the ring -------------------------------------------------------------------------------------
 
 
-def _rings(made: Picture) -> Iterator[str]:
-    depth = min(RINGS_MAX, max((len(owners) for owners in made.ring.owners), default=0))
+def _rings(picture: Picture) -> Iterator[str]:
+    depth = min(RINGS_MAX, max((len(owners) for owners in picture.ring.owners), default=0))
     edge = OUTER
     for place, thick in enumerate(_thicknesses(depth)):
-        lined = ' class="gap" stroke-width="1.2"' if len(made.cells) <= LINED_MAX else ""
+        lined = ' class="gap" stroke-width="1.2"' if len(picture.cells) <= LINED_MAX else ""
         opacity = 1 - 0.12 * place
         yield f'<g fill-opacity="{opacity:.2f}"{lined}>'
-        for name, path in _paths(made, place, edge, edge - thick).items():
-            node = made.nodes[name]
+        for name, path in _paths(picture, place, edge, edge - thick).items():
+            node = picture.nodes[name]
             what = ("first", "second", "third")[place] if place < 3 else f"{place + 1}th"
             title = f"<title>{escape(name)}, {what} replica</title>"
             yield f'<path fill="{_fill(node)}" d="{path}">{title}</path>'
@@ -83,19 +83,20 @@ def _thicknesses(depth: int) -> list[float]:
     return [room * part / sum(parts) for part in parts]
 
 
-def _paths(made: Picture, place: int, outer: float, inner: float) -> dict[str, str]:
+def _paths(picture: Picture, place: int, outer: float, inner: float) -> dict[str, str]:
     """Per owner, all its arcs at this place as one path."""
-    count = len(made.cells)
-    found: dict[str, list[str]] = {}
-    for name, first, last in _runs(made, place, apart=count <= LINED_MAX):
-        found.setdefault(name, []).append(_sector(first / count, last / count, outer, inner))
-    return {name: "".join(parts) for name, parts in found.items()}
+    count = len(picture.cells)
+    sectors: dict[str, list[str]] = {}
+    for name, first, last in _runs(picture, place, apart=count <= LINED_MAX):
+        sectors.setdefault(name, []).append(_sector(first / count, last / count, outer, inner))
+    return {name: "".join(parts) for name, parts in sectors.items()}
 
 
-def _runs(made: Picture, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
+def _runs(picture: Picture, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
     """Yield (node, start, end) for each run of cells on one node, or for each cell if `apart`."""
     names = [
-        node.name if (node := made.owner(partition, place)) else None for partition in made.cells
+        node.name if (node := picture.owner(partition, place)) else None
+        for partition in picture.cells
     ]
     start = 0
     for end, name in enumerate(names, 1):
@@ -125,9 +126,9 @@ def _fill(node: Share) -> str:
     return f"url(#down-{node.sign}-{node.colour[1:]})" if node.state == "down" else node.colour
 
 
-def _hatches(made: Picture) -> Iterator[str]:
+def _hatches(picture: Picture) -> Iterator[str]:
     """What a node that is down owns is hatched."""
-    down = [node for node in made.nodes.values() if node.state == "down"]
+    down = [node for node in picture.nodes.values() if node.state == "down"]
     if down:
         yield "<defs>"
     for node in down:
@@ -141,20 +142,20 @@ def _hatches(made: Picture) -> Iterator[str]:
         yield "</defs>"
 
 
-def _marks(made: Picture) -> Iterator[str]:
+def _marks(picture: Picture) -> Iterator[str]:
     """Mark moving partitions outside the ring."""
-    count = len(made.cells)
+    count = len(picture.cells)
     sectors = [
         _sector(cell / count, (cell + 1) / count, OUTER + 9, OUTER + 4)
-        for cell in sorted(made.moving)
+        for cell in sorted(picture.moving)
     ]
     if sectors:
         yield f'<path class="move" d="{"".join(sectors)}"/>'
 
 
-def _scale(made: Picture) -> Iterator[str]:
+def _scale(picture: Picture) -> Iterator[str]:
     """Draw partition numbers around the ring."""
-    partitions = len(made.ring.owners)
+    partitions = len(picture.ring.owners)
     steps = min(8, partitions)
     for step in range(steps):
         turn = step / steps
@@ -165,11 +166,11 @@ def _scale(made: Picture) -> Iterator[str]:
         yield _text(float(x), float(y) + 4, text, "soft small", "middle")
 
 
-def _middle(made: Picture) -> Iterator[str]:
-    ring = made.ring
+def _middle(picture: Picture) -> Iterator[str]:
+    ring = picture.ring
     lines = (
         (f"{ring.partitions:,} partitions", "ink big"),
-        (f"N={ring.n}  R={made.r}  W={made.w}", "soft"),
+        (f"N={ring.n}  R={picture.r}  W={picture.w}", "soft"),
         (f"ring v{ring.version}", "soft"),
     )
     for at, (text, style) in enumerate(lines):
@@ -179,11 +180,11 @@ def _middle(made: Picture) -> Iterator[str]:
 # --- the legend -----------------------------------------------------------------------------------
 
 
-def _legend(made: Picture) -> Iterator[str]:
-    yield _text(LEGEND_X, 72, made.ring.cluster, "ink title")
-    up = sum(node.state == "up" for node in made.nodes.values())
-    yield _text(LEGEND_X, 98, f"{plural(len(made.nodes), 'node')}, {up} up", "soft")
-    zoned = any(node.zone for node in made.nodes.values())
+def _legend(picture: Picture) -> Iterator[str]:
+    yield _text(LEGEND_X, 72, picture.ring.cluster, "ink title")
+    up = sum(node.state == "up" for node in picture.nodes.values())
+    yield _text(LEGEND_X, 98, f"{plural(len(picture.nodes), 'node')}, {up} up", "soft")
+    zoned = any(node.zone for node in picture.nodes.values())
     heads = [(_NODE, "NODE"), (_STATE, "STATE"), *([(_ZONE, "ZONE")] if zoned else [])]
     for x, title in heads:
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head")
@@ -191,10 +192,10 @@ def _legend(made: Picture) -> Iterator[str]:
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head", "end")
     end = LEGEND_X + _FIGURES[-1]
     yield f'<path class="rule" d="M{LEGEND_X} {LEGEND_Y - 5}H{end}" fill="none"/>'
-    for at, node in enumerate(made.nodes.values()):
+    for at, node in enumerate(picture.nodes.values()):
         yield from _entry(node, LEGEND_Y + 16 + LINE * at)
-    y = LEGEND_Y + 16 + LINE * len(made.nodes) + 16
-    for line in _notes(made):
+    y = LEGEND_Y + 16 + LINE * len(picture.nodes) + 16
+    for line in _notes(picture):
         yield _text(LEGEND_X, y, line, "soft small")
         y += 19
 
@@ -221,13 +222,13 @@ def _short(text: str, most: int) -> str:
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
-def _notes(made: Picture) -> Iterator[str]:
+def _notes(picture: Picture) -> Iterator[str]:
     yield "The outer band shows each partition's primary; inner bands show its other replicas."
-    if made.per_cell > 1:
-        yield f"Each sector covers {made.per_cell} partitions and shows the replicas of the first."
-    if any(node.state == "down" for node in made.nodes.values()):
+    if picture.per_cell > 1:
+        yield f"Each sector covers {picture.per_cell} partitions and shows the replicas of the first."
+    if any(node.state == "down" for node in picture.nodes.values()):
         yield "Hatched: the node is down."
-    if made.moving:
+    if picture.moving:
         yield "Marked outside: moving to other nodes."
 
 

@@ -57,65 +57,69 @@ def status(shell: Shell) -> None:
     Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
     """
     facts = collect_basic(shell.connection)
-    found, known, judged = facts.found, facts.known, verdict(facts)
+    survey, membership, health = facts.survey, facts.membership, verdict(facts)
     if shell.json:
-        shell.emit(status_json(found, known, judged))
+        shell.emit(status_json(survey, membership, health))
         return
-    _print_twins(shell, found)
-    _print_head(shell, found, known)
-    shell.print(_node_table(found, known))
+    _print_twins(shell, survey)
+    _print_head(shell, survey, membership)
+    shell.print(_node_table(survey, membership))
     shell.print()
-    if len(found.versions()) > 1:
-        shell.print(show.text(("Versions differ", "bold"), f": {runs(found)}."))
+    if len(survey.versions()) > 1:
+        shell.print(show.text(("Versions differ", "bold"), f": {runs(survey)}."))
         shell.print()
     for finding in settings(facts):
         if finding.level == HEALTHY:
             shell.print(show.text(f"{finding.what}: {finding.means}."))
             shell.print()
-    for name in found.began_empty:
+    for name in survey.began_empty:
         shell.print(show.text((name, "bold"), f" {BEGAN_EMPTY}: {UNMOUNTED}."))
         shell.print()
-    _print_deleted(shell, found)
-    if known.staged:
-        staged = "; ".join(map(describe_change, known.staged))
+    _print_deleted(shell, survey)
+    if membership.staged:
+        staged = "; ".join(map(describe_change, membership.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
         shell.print()
-    wide_open = [name for name, x in found.answers.items() if x.get("door") == "open"]
+    wide_open = [name for name, x in survey.answers.items() if x.get("door") == "open"]
     if wide_open:
-        told = f"  No authentication on {join_words(wide_open)} (--insecure)."
-        shell.print(show.text(("OPEN", "bold red"), told))
-    print_verdict(shell, judged, judged.fix or _next_step(known))
+        warning = f"  No authentication on {join_words(wide_open)} (--insecure)."
+        shell.print(show.text(("OPEN", "bold red"), warning))
+    print_verdict(shell, health, health.fix or _next_step(membership))
 
 
-def _print_head(shell: Shell, found: Survey, known: Membership) -> None:
-    ring = found.ring
-    up = sum(state == "up" for state in found.states().values())
-    agree = _agreement(found, known)
+def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
+    ring = survey.ring
+    up = sum(state == "up" for state in survey.states().values())
+    agree = _agreement(survey, membership)
     shell.print(
         show.text(
             ("Cluster ", ""),
             (ring.cluster, "bold"),
-            f"   {plural(len(ring.nodes), 'node')}, {up} up   N={ring.n} R={found.r} "
-            f"W={found.w}   ring v{ring.version}{agree}",
+            f"   {plural(len(ring.nodes), 'node')}, {up} up   N={ring.n} R={survey.r} "
+            f"W={survey.w}   ring v{ring.version}{agree}",
         )
     )
     shell.print()
 
 
-def _print_twins(shell: Shell, found: Survey) -> None:
+def _print_twins(shell: Shell, survey: Survey) -> None:
     """Warn if the URL points to a duplicate process rather than the real member."""
     seeds = shell.connection.seeds()
-    for twin in found.twins():
-        if twin.address in seeds:
-            told = f": it uses that name, but the ring's {twin.name} is at {twin.member}."
-            shell.print(show.text((f"{twin.address} IS NOT {twin.name}", "bold red"), told))
-            shell.print(show.text(f"It is not serving requests: {twin.fix}."))
+    for duplicate in survey.twins():
+        if duplicate.address in seeds:
+            warning = (
+                f": it uses that name, but the ring's {duplicate.name} is at {duplicate.member}."
+            )
+            shell.print(
+                show.text((f"{duplicate.address} IS NOT {duplicate.name}", "bold red"), warning)
+            )
+            shell.print(show.text(f"It is not serving requests: {duplicate.fix}."))
             shell.print()
 
 
-def _print_deleted(shell: Shell, found: Survey) -> None:
+def _print_deleted(shell: Shell, survey: Survey) -> None:
     """Report tombstones whose purge is blocked, and why."""
-    keys, since_ms, kept = found.deleted()
+    keys, since_ms, kept = survey.deleted()
     if keys and kept:
         age = duration_text(time.time() - since_ms / 1000)
         what = plural(keys, "tombstone is", "tombstones are")
@@ -124,38 +128,40 @@ def _print_deleted(shell: Shell, found: Survey) -> None:
         shell.print()
 
 
-def _agreement(found: Survey, known: Membership) -> str:
+def _agreement(survey: Survey, membership: Membership) -> str:
     """Describe whether the responding nodes agree on the ring state."""
-    sides = known.sides()
+    sides = membership.sides()
     if sides:
         if len(sides) == 1:
             return " (all agree)"
-        if known.moving:  # views normally differ while partitions move
+        if membership.moving:  # views normally differ while partitions move
             return f" ({len(sides)} views)"
         return f" (not all agree: {sides_text(sides)})"
-    versions = {answer["ring"]["version"] for answer in found.answers.values()}
+    versions = {answer["ring"]["version"] for answer in survey.answers.values()}
     return "" if len(versions) < 2 else f" (not all agree: {sorted(versions)})"
 
 
-def _node_table(found: Survey, known: Membership) -> Any:
-    rows = [_member(found, known, name, part) for name, part in found.shares().items()]
+def _node_table(survey: Survey, membership: Membership) -> Any:
+    rows = [_member(survey, membership, name, part) for name, part in survey.shares().items()]
     rows += [
-        _outsider(known.members[name]) for name in known.outside if name not in found.ring.nodes
+        _outsider(membership.members[name])
+        for name in membership.outside
+        if name not in survey.ring.nodes
     ]
     columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
-    if any(known.zone(row[0]) for row in rows):
+    if any(membership.zone(row[0]) for row in rows):
         columns.insert(2, "ZONE")
-        rows = [(*row[:2], show.text(known.zone(row[0]) or "–"), *row[2:]) for row in rows]
+        rows = [(*row[:2], show.text(membership.zone(row[0]) or "–"), *row[2:]) for row in rows]
     return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
 
 
 def _member(
-    found: Survey, known: Membership, name: str, shares: tuple[float, float]
+    survey: Survey, membership: Membership, name: str, shares: tuple[float, float]
 ) -> tuple[Any, ...]:
-    answer = found.answers.get(name)
-    state = found.state(name)
+    answer = survey.answers.get(name)
+    state = survey.state(name)
     shown = state.upper() if state == "down" else state
-    silent_s = found.silent_s(name)
+    silent_s = survey.silent_s(name)
     if state != "up" and silent_s is not None:
         shown += f" {duration_text(silent_s)}"
     if answer is not None and state == "up" and not answer["ready"]:
@@ -164,8 +170,8 @@ def _member(
         shown += ", drained"
     return (
         name,
-        str(found.ring.nodes[name]),
-        show.text((shown, STATE_STYLES[state]), *_wish_of(known, name)),
+        str(survey.ring.nodes[name]),
+        show.text((shown, STATE_STYLES[state]), *_wish_of(membership, name)),
         duration_text(answer["up_ms"] / 1000) if answer and "up_ms" in answer else "–",
         _keys(answer) if answer else "–",
         *(f"{100 * share:.1f} %" for share in shares),
@@ -173,10 +179,10 @@ def _member(
     )
 
 
-def _wish_of(known: Membership, name: str) -> list[tuple[str, str]]:
+def _wish_of(membership: Membership, name: str) -> list[tuple[str, str]]:
     """Format a node's membership transition and the partitions it has yet to gain and lose."""
-    wish = known.wish(name)
-    gains, loses = known.balance_of(name)
+    wish = membership.wish(name)
+    gains, loses = membership.balance_of(name)
     parts = [(f", {wish}", "bold cyan")] if wish else []
     moves = " ".join([*([f"+{gains:,}"] if gains else []), *([f"−{loses:,}"] if loses else [])])
     if moves:
@@ -204,22 +210,22 @@ def _held(answer: reports.Status) -> str:
     return ", ".join(held) or "–"
 
 
-def print_verdict(shell: Shell, judged: Verdict, then: str = "") -> None:
+def print_verdict(shell: Shell, health: Verdict, then: str = "") -> None:
     """Print the health summary, its problems, and the suggested next command."""
     shell.print(
-        show.text((judged.level.upper(), LEVEL_STYLES[judged.level]), f": {judged.sentence}")
+        show.text((health.level.upper(), LEVEL_STYLES[health.level]), f": {health.sentence}")
     )
-    if judged.problems:
-        shell.print(show.notes((("", ""), problem) for problem in judged.problems))
+    if health.problems:
+        shell.print(show.notes((("", ""), problem) for problem in health.problems))
     if then:
         shell.say(f"\nNext: {then}")
 
 
-def _next_step(known: Membership) -> str:
+def _next_step(membership: Membership) -> str:
     """Suggest the next command for a healthy ring."""
-    if known.staged:
+    if membership.staged:
         return suggest.command("cluster plan")
-    running = [name for name in known.outside if known.members[name]["state"] == "up"]
+    running = [name for name in membership.outside if membership.members[name]["state"] == "up"]
     return suggest.command("cluster join", running[0]) if running else ""
 
 
@@ -238,25 +244,25 @@ def hints(shell: Shell) -> None:
     A hint is a write stored for a replica that was unavailable. It is delivered when that replica
     returns, and removed once the replica has it on disk.
     """
-    found = survey(shell.connection)
-    answers = ask_those(shell.connection, found, reports.HINTS)
+    ring_survey = survey(shell.connection)
+    answers = ask_those(shell.connection, ring_survey, reports.HINTS)
     total = sum(hint["count"] for answer in answers.values() for hint in answer["hints"])
     if shell.json:
-        shell.emit({"hints": total, "nodes": list(answers.values()), "silent": found.silent})
+        shell.emit({"hints": total, "nodes": list(answers.values()), "silent": ring_survey.silent})
         return
-    shell.print(show.text(_hint_summary(found, answers, total)))
-    rows = list(_hint_rows(found, answers))
+    shell.print(show.text(_hint_summary(ring_survey, answers, total)))
+    rows = list(_hint_rows(ring_survey, answers))
     if rows:
         shell.print()
         columns = ("HELD BY", "FOR", "SEEN AS", ">HINTS", ">BYTES", ">OLDEST")
         shell.print(show.table(columns, rows))
 
 
-def _hint_rows(found: Survey, answers: dict[str, reports.Hints]) -> Any:
+def _hint_rows(survey: Survey, answers: dict[str, reports.Hints]) -> Any:
     for name, answer in answers.items():
         for hint in answer["hints"]:
             # The holder's own view: that is what its delivery waits for.
-            state = found.answers[name]["peers"].get(hint["home"], "down")
+            state = survey.answers[name]["peers"].get(hint["home"], "down")
             since = hint.get("oldest_wall_ms")
             yield (
                 name,
@@ -268,7 +274,7 @@ def _hint_rows(found: Survey, answers: dict[str, reports.Hints]) -> Any:
             )
 
 
-def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) -> str:
+def _hint_summary(survey: Survey, answers: dict[str, reports.Hints], total: int) -> str:
     waiting: Counter[str] = Counter()
     for hint in (hint for answer in answers.values() for hint in answer["hints"]):
         waiting[hint["home"]] += hint["count"]
@@ -289,6 +295,6 @@ def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) 
     text += f", {refused:,} refused." if refused else "."
     if rerouted := sum(answer.get("rerouted", 0) for answer in answers.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
-    if found.silent:
-        text += f" Not counted: {join_words(found.silent)}, which did not respond."
+    if survey.silent:
+        text += f" Not counted: {join_words(survey.silent)}, which did not respond."
     return text

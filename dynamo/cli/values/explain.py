@@ -50,13 +50,13 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
     has a value.
     """
     full = full_key(shell, key, bucket)
-    found = survey(shell.connection)
-    where = key_placement(found.ring, full)
-    view = inspect(shell.connection, found, full)
+    ring_survey = survey(shell.connection)
+    where = key_placement(ring_survey.ring, full)
+    view = inspect(shell.connection, ring_survey, full)
     if shell.json:
         shell.emit(as_json(key, where, view))
     else:
-        draw(shell, key, bucket, where, view, found.sides())
+        draw(shell, key, bucket, where, view, ring_survey.sides())
     return exits.OK if view.shown else exits.ABSENT
 
 
