@@ -9,7 +9,7 @@ from dynamo.admin import key_view, suggest
 from dynamo.admin.buckets import describe_properties
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Unhealthy
-from dynamo.admin.key_view import Hint, Holding, KeyView, Tombstone, Value
+from dynamo.admin.key_view import Hint, KeyView, NodeVersion, Tombstone, Value
 from dynamo.admin.survey import Survey, ask_those
 from dynamo.client.errors import CodecError
 from dynamo.client.formatting import duration_text, sides_text
@@ -29,10 +29,10 @@ def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView
     return key_view.view_of(answers, survey.states(), peers, int(time.time() * 1000))
 
 
-def role(holding: Holding) -> str:
-    if holding.is_owner:
-        return f"replica {holding.position}"
-    return f"hint {holding.role}" if holding.role else "next fallback"
+def role(version: NodeVersion) -> str:
+    if version.is_replica:
+        return f"replica {version.position}"
+    return f"hint {version.role}" if version.role else "next fallback"
 
 
 def decoded(value: Value) -> Any:
@@ -76,7 +76,7 @@ def _hint_text(hint: Hint) -> str:
     since = duration_text(time.time() - hint.since_ms / 1000)
     what = "has a write to hand off to" if hint.own else "holds a hint for"
     then = f"it will be delivered when {hint.hint_target} is reachable"
-    if hint.sees == "up":
+    if hint.target_state == "up":
         then = f"{hint.hint_target} is up, so delivery is imminent"
     return f"{hint.held_by} {what} {hint.hint_target}, {since} old ({then})."
 
@@ -86,11 +86,11 @@ def next_step(view: KeyView, key: str, **where: object) -> str:
     if len(view.shown) > 1:
         resolve = suggest.command("resolve", key, pick=1, **where)
         return f"{resolve}\nTo write another value instead, replace --pick 1 with --value VALUE."
-    if any(not holding.answered for holding in view.holdings if holding.is_owner):
+    if any(not version.responded for version in view.versions if version.is_replica):
         return suggest.command("status")
-    if not view.values and any(holding.corrupt for holding in view.holdings):
+    if not view.values and any(version.corrupt for version in view.versions):
         return f"{suggest.command('repair', read=True)}\nThis searches for an intact replica."
-    if not all(holding.current for holding in view.holdings if holding.is_owner):
+    if not all(version.current for version in view.versions if version.is_replica):
         return f"{suggest.command('get', key, r='all', **where)}\nThis triggers read repair."
     if view.shown:
         return suggest.command("get", key, **where)

@@ -21,7 +21,7 @@ from dynamo.core.base import reports
 NAMED_MAX = 4  # siblings that are described individually
 
 Dot = tuple[str, int]  # (actor, n)
-Answers = dict[str, reports.Key]
+KeyReplies = dict[str, reports.Key]
 
 
 @dataclass
@@ -36,22 +36,22 @@ class Value:
     size: int
     payload: bytes
     number: int = 0  # as `siblings` counts, 0 for a deletion or an expired value
-    minted_by: list[str] = field(default_factory=list)
+    coordinated_by: list[str] = field(default_factory=list)
 
     @property
-    def cut(self) -> bool:
+    def truncated(self) -> bool:
         """Whether the payload was truncated in the replies."""
         return self.size > len(self.payload)
 
 
 @dataclass
-class Holding:
+class NodeVersion:
     """One node's version of the key, compared with the merged result."""
 
     name: str
     role: str  # "owner 1", "for n4" on a fallback node, or "" if the node stores nothing
     state: str
-    answered: bool = False
+    responded: bool = False
     synced: bool = False
     corrupt: bool = False
     digest: str = ""
@@ -62,28 +62,28 @@ class Holding:
     position: int = 0  # in the preference list, from 1; 0 if the node is not a replica
 
     @property
-    def is_owner(self) -> bool:
+    def is_replica(self) -> bool:
         return self.position > 0
 
     @property
     def current(self) -> bool:
         """Whether the node has exactly the current values."""
-        return self.answered and not (self.lacks or self.superseded or self.corrupt)
+        return self.responded and not (self.lacks or self.superseded or self.corrupt)
 
 
 @dataclass
 class Hint:
     """A write awaiting hinted handoff.
 
-    `own` means that the hint refers to the holder's own row. `sees` is the state of the target
-    replica according to the holder: up, suspect or down.
+    `own` means that the hint refers to the holder's own row. `target_state` is the state of the
+    target replica according to the holder: up, suspect or down.
     """
 
     held_by: str
     hint_target: str
     since_ms: int
     own: bool
-    sees: str
+    target_state: str
 
 
 @dataclass
@@ -101,9 +101,9 @@ class KeyView:
     fallbacks: list[str]
     states: dict[str, str]
     values: list[Value]
-    holdings: list[Holding]
+    versions: list[NodeVersion]
     hints: list[Hint]
-    minters: dict[str, str]
+    coordinators: dict[str, str]
     tombstone: Tombstone | None = None
     equal_ms: int | None = None  # time since all replicas of the partition were found in sync
     bucket: reports.Bucket | None = None  # bucket properties, as one node reported them
@@ -114,7 +114,7 @@ class KeyView:
         return [value for value in self.values if value.number]
 
     @property
-    def newest(self) -> bool:
+    def last_write_wins(self) -> bool:
         """Whether the bucket uses last-write-wins."""
         return self.bucket is not None and self.bucket["conflicts"] == "newest"
 
@@ -122,12 +122,14 @@ class KeyView:
     def shown(self) -> list[Value]:
         """Values that a get shows."""
         return (
-            [value for value in self.values[:1] if value.number] if self.newest else self.siblings
+            [value for value in self.values[:1] if value.number]
+            if self.last_write_wins
+            else self.siblings
         )
 
 
 def view_of(
-    answers: Answers, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
+    answers: KeyReplies, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
 ) -> KeyView:
     """Merge the replies for one key. `answers` must not be empty.
 
@@ -138,12 +140,15 @@ def view_of(
     fallbacks: list[str] = first["fallbacks"]
     objects = [obj for answer in answers.values() for obj in _objects(answer)]
     values = _current(objects)
-    minters = _minters(answers, [*owners, *fallbacks])
+    coordinators = _coordinators(answers, [*owners, *fallbacks])
     _number(values, now_ms)
     for value in values:
-        value.minted_by = list(dict.fromkeys(minters.get(actor, "") for actor, _ in value.dots))
-    holdings = [
-        _holding(name, owners, states, answers.get(name), values) for name in [*owners, *fallbacks]
+        value.coordinated_by = list(
+            dict.fromkeys(coordinators.get(actor, "") for actor, _ in value.dots)
+        )
+    versions = [
+        _node_version(name, owners, states, answers.get(name), values)
+        for name in [*owners, *fallbacks]
     ]
     hints = [
         Hint(
@@ -163,16 +168,16 @@ def view_of(
         fallbacks,
         states,
         values,
-        holdings,
+        versions,
         hints,
-        minters,
+        coordinators,
         _tombstone(answers),
         _equal_ms(answers, owners),
         first.get("bucket"),
     )
 
 
-def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
+def _equal_ms(answers: KeyReplies, owners: list[str]) -> int | None:
     """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
@@ -186,7 +191,7 @@ def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
     return oldest
 
 
-def _tombstone(answers: Answers) -> Tombstone | None:
+def _tombstone(answers: KeyReplies) -> Tombstone | None:
     """Return the tombstone, preferring the report of the node that purges the partition."""
     tombstones = [tombstone for answer in answers.values() if (tombstone := answer.get("deleted"))]
     tombstones.sort(key=lambda tombstone: not tombstone["clears"])
@@ -256,7 +261,7 @@ def _number(values: list[Value], now_ms: int) -> None:
             value.number = number
 
 
-def _minters(answers: Answers, names: list[str]) -> dict[str, str]:
+def _coordinators(answers: KeyReplies, names: list[str]) -> dict[str, str]:
     """Map each actor to the node that coordinated its writes.
 
     Each node identifies its own actors. If exactly one node did not respond, the remaining actors
@@ -279,34 +284,34 @@ def _minters(answers: Answers, names: list[str]) -> dict[str, str]:
 # --- nodes --------------------------------------------------------------------------------------
 
 
-def _holding(
+def _node_version(
     name: str,
     owners: list[str],
     states: dict[str, str],
     answer: reports.Key | None,
     values: list[Value],
-) -> Holding:
+) -> NodeVersion:
     position = owners.index(name) + 1 if name in owners else 0
     role = f"owner {position}" if position else ""
-    holding = Holding(name, role, states.get(name, "down"), position=position)
+    version = NodeVersion(name, role, states.get(name, "down"), position=position)
     if answer is None:
-        return holding
-    holding.answered, holding.corrupt = True, answer["corrupt"]
-    holding.synced = answer["synced"]
+        return version
+    version.responded, version.corrupt = True, answer["corrupt"]
+    version.synced = answer["synced"]
     hint = answer["hint"]
     if hint and name not in owners:
-        holding.role = f"for {join_words(hint['homes'])}"
+        version.role = f"for {join_words(hint['homes'])}"
     obj = answer["row"] if name in owners else hint["obj"] if hint else None
     if obj:
-        holding.digest, holding.clock = obj["digest"], _clock(obj)
+        version.digest, version.clock = obj["digest"], _clock(obj)
     live = _live(obj) if obj else {}
     for value in values:
-        (holding.has if any(dot in live for dot in value.dots) else holding.lacks).append(value)
+        (version.has if any(dot in live for dot in value.dots) else version.lacks).append(value)
     current = {value.put_id for value in values}
-    holding.superseded = len(
+    version.superseded = len(
         {value["put_id"] for value in live.values() if value["put_id"] not in current}
     )
-    return holding
+    return version
 
 
 # --- descriptions ---------------------------------------------------------------------------------
@@ -314,11 +319,11 @@ def _holding(
 
 def headline(view: KeyView) -> str:
     """Summarize the key's values and the state of its replicas in one sentence."""
-    owners = [holding for holding in view.holdings if holding.is_owner]
-    if not any(holding.answered for holding in owners) and not view.values:
+    owners = [version for version in view.versions if version.is_replica]
+    if not any(version.responded for version in owners) and not view.values:
         return "no replica responded, so the state of this key is unknown"
-    what = _what(view)
-    behind = [holding for holding in owners if not holding.current]
+    what = _describe_values(view)
+    behind = [version for version in owners if not version.current]
     if not behind:
         if len(owners) == 1:
             return f"{what}; its only replica has it" if view.values else what
@@ -328,14 +333,14 @@ def headline(view: KeyView) -> str:
     return f"{what}; {_all_behind(view, behind)}"
 
 
-def _all_behind(view: KeyView, behind: list[Holding]) -> str:
+def _all_behind(view: KeyView, behind: list[NodeVersion]) -> str:
     """Describe stale replicas, grouped by problem, followed by their pending hints."""
     groups: dict[str, list[str]] = {}
-    for holding in behind:
-        groups.setdefault(_amiss(view, holding), []).append(holding.name)
+    for version in behind:
+        groups.setdefault(_describe_staleness(view, version), []).append(version.name)
     parts = [
-        f"{join_words(names)} {amiss if len(names) == 1 else _of_several(amiss)}"
-        for amiss, names in groups.items()
+        f"{join_words(names)} {problem if len(names) == 1 else _to_plural(problem)}"
+        for problem, names in groups.items()
     ]
     hint_targets = [
         name for name in view.owners if any(hint.hint_target == name for hint in view.hints)
@@ -345,9 +350,9 @@ def _all_behind(view: KeyView, behind: list[Holding]) -> str:
     return "; ".join(parts)
 
 
-def _what(view: KeyView) -> str:
+def _describe_values(view: KeyView) -> str:
     count = len(view.siblings)
-    if count and view.newest and len(view.values) > 1:
+    if count and view.last_write_wins and len(view.values) > 1:
         last = "last one" if view.shown else "last one, a delete,"
         return f"{len(view.values)} concurrent writes; the {last} wins"
     if count > 1:
@@ -356,42 +361,42 @@ def _what(view: KeyView) -> str:
         beside = any(value.tombstone for value in view.values)
         return "1 value and a concurrent delete" if beside else "1 value"
     if not view.values:
-        if any(holding.corrupt for holding in view.holdings):
+        if any(version.corrupt for version in view.versions):
             return "no intact replica"
-        return "never written" if not any(h.clock for h in view.holdings) else "no value"
+        return "never written" if not any(h.clock for h in view.versions) else "no value"
     return "deleted" if any(value.tombstone for value in view.values) else "expired"
 
 
-def _behind(view: KeyView, holding: Holding) -> str:
+def _behind(view: KeyView, version: NodeVersion) -> str:
     """Describe one stale replica and the hints pending for it."""
-    keepers = [hint.held_by for hint in view.hints if hint.hint_target == holding.name]
-    text = f"{holding.name} {_amiss(view, holding)}"
+    keepers = [hint.held_by for hint in view.hints if hint.hint_target == version.name]
+    text = f"{version.name} {_describe_staleness(view, version)}"
     if keepers:
         verb = "holds" if len(keepers) == 1 else "hold"
         text += f"; {join_words(keepers)} {verb} a hint for it"
     return text
 
 
-def _amiss(view: KeyView, holding: Holding) -> str:
-    if not holding.answered:
+def _describe_staleness(view: KeyView, version: NodeVersion) -> str:
+    if not version.responded:
         return "did not respond"
-    if holding.corrupt:
+    if version.corrupt:
         return "has quarantined a corrupt record"
-    if not holding.lacks:
-        return f"still shows {plural(holding.superseded, 'superseded value')}"
-    if not holding.clock:
+    if not version.lacks:
+        return f"still shows {plural(version.superseded, 'superseded value')}"
+    if not version.clock:
         return "has not received the key"
     if len(view.values) == 1:
         return "has not received the newest value" if view.siblings else "still lacks the delete"
-    return f"has not received {numbers(holding.lacks)}"
+    return f"has not received {numbers(version.lacks)}"
 
 
-def _of_several(amiss: str) -> str:
+def _to_plural(problem: str) -> str:
     """Change the verb of a description to the plural."""
     for one, many in (("does ", "do "), ("has ", "have "), ("still lacks", "still lack")):
-        if amiss.startswith(one):
-            return many + amiss.removeprefix(one)
-    return amiss.replace("still shows", "still show")
+        if problem.startswith(one):
+            return many + problem.removeprefix(one)
+    return problem.replace("still shows", "still show")
 
 
 def numbers(values: list[Value]) -> str:
@@ -410,11 +415,11 @@ def numbers(values: list[Value]) -> str:
 def dot_text(view: KeyView, dot: Dot) -> str:
     """Format a dot as node:n, adding an actor suffix if the node has several actors."""
     actor, n = dot
-    minter = view.minters.get(actor)
-    if minter is None:
+    coordinator = view.coordinators.get(actor)
+    if coordinator is None:
         return f"?{actor[:4]}:{n}"
-    alone = sum(name == minter for name in view.minters.values()) == 1
-    return f"{minter}:{n}" if alone else f"{minter}/{actor[-4:]}:{n}"
+    alone = sum(name == coordinator for name in view.coordinators.values()) == 1
+    return f"{coordinator}:{n}" if alone else f"{coordinator}/{actor[-4:]}:{n}"
 
 
 def reason(view: KeyView) -> str:
@@ -422,16 +427,16 @@ def reason(view: KeyView) -> str:
     count = len(view.values)
     if count < 2:
         return ""
-    minted = "; ".join(_minted(view, value) for value in view.values[:NAMED_MAX])
+    writes = "; ".join(_describe_write(view, value) for value in view.values[:NAMED_MAX])
     if count > NAMED_MAX:
-        minted += f"; and {count - NAMED_MAX} more"
-    return f"Why {count} values? {minted[0].upper()}{minted[1:]}. {_proof(view)}"
+        writes += f"; and {count - NAMED_MAX} more"
+    return f"Why {count} values? {writes[0].upper()}{writes[1:]}. {_sibling_cause(view)}"
 
 
-def _minted(view: KeyView, value: Value) -> str:
+def _describe_write(view: KeyView, value: Value) -> str:
     places = [
         f"{name} (fallback)" if name in view.fallbacks else name or "an unreachable node"
-        for name in value.minted_by
+        for name in value.coordinated_by
     ]
     dots = " and ".join(dot_text(view, dot) for dot in value.dots)
     twice = " (one put, retried)" if len(value.dots) > 1 else ""
@@ -439,8 +444,8 @@ def _minted(view: KeyView, value: Value) -> str:
     return f"{numbers([value])} was coordinated by {join_words(places)} as {dots} at {when}{twice}"
 
 
-def _proof(view: KeyView) -> str:
-    if view.newest:
+def _sibling_cause(view: KeyView) -> str:
+    if view.last_write_wins:
         return "The bucket uses last-write-wins, and the next write replaces them all."
     if len({value.dots[0][0] for value in view.values}) == 1:
         return (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo.admin.health.link_checks import LOST, UNANSWERED_MIN, way
+from dynamo.admin.health.link_checks import LOSS_RATIO, UNANSWERED_MIN, probe_stats
 from dynamo.admin.survey import Survey
 
 
@@ -26,13 +26,13 @@ def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
     state = survey.answers[source]["peers"].get(target) if source in survey.answers else None
     if state is None:
         return LinkSummary("unknown", "?")
-    stats = way(survey, source, target)
+    stats = probe_stats(survey, source, target)
     if state == "down" or stats is None:  # older versions report no statistics
         return LinkSummary(state, state)
     if stats.unanswered >= UNANSWERED_MIN:
         return LinkSummary("silent", "silent")
     if stats.ms < 0:
         return LinkSummary("unknown", "?")
-    if stats.share_lost >= LOST:
+    if stats.share_lost >= LOSS_RATIO:
         return LinkSummary("lossy", f"lost {100 * stats.share_lost:.0f} %")
     return LinkSummary("up", str(stats.ms or "<1"), stats.ms)

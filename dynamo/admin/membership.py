@@ -47,7 +47,7 @@ class Membership:
         return sorted(staged, key=lambda change: natural_order(change["node"]))
 
     @property
-    def outside(self) -> list[str]:
+    def unjoined(self) -> list[str]:
         """Nodes that the ring has discovered but that have not joined it."""
         names = [
             name
@@ -79,7 +79,7 @@ class Membership:
                 partition_ids.append(partition)
         return partition_ids
 
-    def balance_of(self, name: str) -> tuple[int, int]:
+    def pending_moves(self, name: str) -> tuple[int, int]:
         """Count the partitions that a node has yet to receive and to hand off."""
         gains = loses = 0
         goals = self._goals
@@ -94,7 +94,7 @@ class Membership:
         """Return a node's zone, or "" if it has none or is unknown."""
         return self.members[name]["zone"] if name in self.members else ""
 
-    def wish(self, name: str) -> str:
+    def transition(self, name: str) -> str:
         """Return a node's membership transition, such as "joining", or "" if there is none."""
         member = self.members.get(name)
         if member is None:
@@ -113,7 +113,7 @@ class Membership:
             name
             for task in self.running
             for name, verb in task_nodes(task).items()
-            if verb == "join" and self.balance_of(name)[0]
+            if verb == "join" and self.pending_moves(name)[0]
         ]
 
     def change_text(self) -> str:
@@ -146,7 +146,7 @@ class Membership:
         """Describe the responding members that refuse client requests, by name."""
         reasons = {}
         for name, view in self.views.items():
-            if not view.get("closed") or self.wish(name) in (*GONE, NOT_JOINED):
+            if not view.get("closed") or self.transition(name) in (*GONE, NOT_JOINED):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
             if own == "out":  # gossip has not yet brought the commit to this node
@@ -182,5 +182,5 @@ def as_json(membership: Membership) -> dict[str, Any]:
         "moving": len(membership.moving),
         "tasks": [task["task"] for task in membership.running],
         "staged": membership.staged,
-        "outside": membership.outside,
+        "outside": membership.unjoined,
     }

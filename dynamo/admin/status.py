@@ -53,7 +53,7 @@ def ring_status(survey: Survey, membership: Membership) -> RingStatus:
 
 
 def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatus:
-    transition, reply = membership.wish(name), survey.answers.get(name)
+    transition, reply = membership.transition(name), survey.answers.get(name)
     node = NodeStatus(
         name=name,
         address=str(survey.ring.nodes[name]),
@@ -78,7 +78,7 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
 def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict[str, Any]:
     """Return the --json output of `status` and `health`."""
     ring, shares = survey.ring, survey.shares()
-    deleted, since_ms, kept_by = survey.deleted()
+    deleted, since_ms, kept_by = survey.tombstones()
     nodes = []
     for name, address in ring.nodes.items():
         answer: Mapping[str, object] = survey.answers.get(name, {})
@@ -87,7 +87,7 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
             "address": str(address),
             "state": survey.state(name),
             "zone": membership.zone(name),
-            "wish": membership.wish(name),
+            "wish": membership.transition(name),
             "answers": name in survey.answers,
             "silent_s": survey.silent_s(name),
         }
@@ -111,8 +111,13 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
             "w": survey.w,
         },
         "duplicates": [
-            {"name": x.name, "member": x.member, "address": x.address, "taken_alone": x.alone}
-            for x in survey.twins()
+            {
+                "name": x.name,
+                "member": x.member,
+                "address": x.address,
+                "taken_alone": x.unreplicated_keys,
+            }
+            for x in survey.duplicates()
         ],
         "changes": membership_json(membership),
         "verdict": health.level,

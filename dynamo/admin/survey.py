@@ -27,8 +27,8 @@ FIRST_ROUND_S = 0.4
 STATES = ("up", "suspect", "down")
 
 # The finding and fix for a node whose data is missing.
-BEGAN_EMPTY = "started with an empty data directory, but is known to have stored data"
-UNMOUNTED = (
+STARTED_EMPTY = "started with an empty data directory, but is known to have stored data"
+STARTED_EMPTY_FIX = (
     "if its disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
     "other nodes will restore its data"
 )
@@ -37,12 +37,14 @@ Answers = dict[str, reports.Status]
 
 
 class DuplicateProcess(NamedTuple):
-    """A duplicate process using a member's name. `alone` counts keys with writes only it has."""
+    """A duplicate process using a member's name. `unreplicated_keys` counts keys with writes only
+    it has.
+    """
 
     name: str
     member: str  # the address of the one that the ring works with
     address: str
-    alone: int | None  # None if it does not answer
+    unreplicated_keys: int | None  # None if it does not answer
 
     @property
     def what(self) -> str:
@@ -55,11 +57,11 @@ class DuplicateProcess(NamedTuple):
     def fix(self) -> str:
         """How to stop the duplicate without losing data."""
         stop = f"stop the one at {self.address}"
-        if self.alone is None:
+        if self.unreplicated_keys is None:
             return f"{stop}, and check its data directory before you delete it"
-        if not self.alone:
+        if not self.unreplicated_keys:
             return f"{stop}; it has no unreplicated writes"
-        writes = plural(self.alone, "key has a write", "keys have writes")
+        writes = plural(self.unreplicated_keys, "key has a write", "keys have writes")
         fetch = (
             f"{suggest.command('aside', url=f'dynamo://{self.address}')} > taken.jsonl, "
             f"{suggest.command('import', 'taken.jsonl')}"
@@ -74,11 +76,11 @@ class Survey(NamedTuple):
     answers: Answers
     # The status of duplicate processes, by address.
     others: Answers = {}  # noqa: RUF012
-    # How far the wall clock of each is ahead of this machine's, in s, within `asking_s`.
+    # How far the wall clock of each is ahead of this machine's, in s, within `query_s`.
     clocks: dict[str, float] = {}  # noqa: RUF012
-    asking_s: float = 0.0
+    query_s: float = 0.0
     # TCP probe results for nodes that did not respond (see `net/tcp_probe`).
-    knocks: dict[str, str] = {}  # noqa: RUF012
+    probes: dict[str, str] = {}  # noqa: RUF012
 
     @property
     def away(self) -> list[str]:
@@ -114,7 +116,7 @@ class Survey(NamedTuple):
         # It answered nobody here, though its peers have heard it lately.
         return "suspect" if majority == "up" and not answered else majority
 
-    def heard(self, name: str) -> bool:
+    def is_up_for_peers(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
         votes = [answer["peers"].get(name) for peer, answer in self.answers.items() if peer != name]
         return votes.count("up") >= quorum(len(votes))
@@ -140,7 +142,7 @@ class Survey(NamedTuple):
             hint_target: waiting[hint_target] for hint_target in sorted(waiting, key=natural_order)
         }
 
-    def deleted(self) -> tuple[int, int, dict[str, str]]:
+    def tombstones(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
         tombstones = [
             answer["deleted"] for answer in self.answers.values() if answer.get("deleted")
@@ -166,7 +168,7 @@ class Survey(NamedTuple):
             for build, names in sorted(builds.items())
         }
 
-    def twins(self) -> list[DuplicateProcess]:
+    def duplicates(self) -> list[DuplicateProcess]:
         """Return the duplicate processes that use a member's name."""
         processes = [(answer["node"], address) for address, answer in self.others.items()]
         for answer in self.answers.values():
@@ -201,7 +203,7 @@ class Survey(NamedTuple):
         return {name: by_node[name] for name in sorted(by_node, key=natural_order)}
 
     @property
-    def full(self) -> list[str]:
+    def disk_full(self) -> list[str]:
         """Nodes that reject writes because their disks are full."""
         unwritable = [name for name, x in self.answers.items() if not x.get("writable", True)]
         return [name for name in unwritable if name not in self.directory_errors]
@@ -225,13 +227,13 @@ class Survey(NamedTuple):
             while queue:
                 name = queue.pop()
                 group.append(name)
-                near = [other for other in left if self.see_each_other(name, other)]
+                near = [other for other in left if self.are_connected(name, other)]
                 queue += near
                 left = [other for other in left if other not in near]
             groups.append(sorted(group, key=natural_order))
         return groups
 
-    def see_each_other(self, one: str, other: str) -> bool:
+    def are_connected(self, one: str, other: str) -> bool:
         """Whether one of two nodes that answered has heard the other lately."""
         views = (self.answers[one]["peers"].get(other), self.answers[other]["peers"].get(one))
         return any(view != "down" for view in views)
@@ -270,14 +272,14 @@ def survey(connection: AdminConnection) -> Survey:
         nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
     )
     first = min(FIRST_ROUND_S, connection.query_timeout)
-    ring_survey = _with_answers(connection, Survey(ring, {}), ring.nodes, first)
+    ring_survey = _with_replies(connection, Survey(ring, {}), ring.nodes, first)
     late = {
         name: ring.nodes[name]
         for name in ring_survey.silent
         if not ring_survey.answers or ring_survey.state(name) != "down"
     }
     if late and connection.query_timeout > first:
-        ring_survey = _with_answers(connection, ring_survey, late, connection.query_timeout - first)
+        ring_survey = _with_replies(connection, ring_survey, late, connection.query_timeout - first)
     # In the order of names, whoever was quickest.
     ordered = {
         name: ring_survey.answers[name] for name in ring.nodes if name in ring_survey.answers
@@ -285,10 +287,10 @@ def survey(connection: AdminConnection) -> Survey:
     for name in ring_survey.locked_out:
         if name in ordered:  # it considers all nodes down, which is not a network partition
             ordered[name]["peers"] = {}
-    return _beside(connection, ring_survey._replace(answers=ordered))
+    return _separate_duplicates(connection, ring_survey._replace(answers=ordered))
 
 
-def _with_answers(
+def _with_replies(
     connection: AdminConnection, survey: Survey, nodes: dict[str, Address], wait_s: float
 ) -> Survey:
     """Add the status and clock offsets of these nodes to a survey."""
@@ -298,11 +300,11 @@ def _with_answers(
     return survey._replace(
         answers=survey.answers | answers,
         clocks=survey.clocks | clocks,
-        asking_s=max(survey.asking_s, time.monotonic() - began_s),
+        query_s=max(survey.query_s, time.monotonic() - began_s),
     )
 
 
-def _beside(connection: AdminConnection, survey: Survey) -> Survey:
+def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
     """Query duplicate processes and separate them from the real members.
 
     A duplicate lists itself in the ring, but its status gives the real member's address.
@@ -327,7 +329,7 @@ def _beside(connection: AdminConnection, survey: Survey) -> Survey:
     known = {*others, *map(str, ring.nodes.values())}
     asked = [
         *connection.seeds(),
-        *(duplicate.address for duplicate in Survey(ring, answers).twins()),
+        *(duplicate.address for duplicate in Survey(ring, answers).duplicates()),
     ]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
@@ -345,7 +347,7 @@ def ask_those(
     return {name: answers[name] for name in nodes if name in answers}
 
 
-def runs(survey: Survey) -> str:
+def describe_versions(survey: Survey) -> str:
     """Describe which nodes run which version."""
     versions = survey.versions()
     if len(versions) == 1 and len(survey.answers) > 1:

@@ -29,9 +29,9 @@ from dynamo.net.resolver import is_name, shared
 from dynamo.net.tcp_probe import knock
 
 REQ = 1
-AGAIN_S, REFUSED_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
+RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
-NAMES_MS, NAMES_AGE_MS = 10, 10_000
+LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
 
 
 # By process id, so that each fork has its own.
@@ -113,7 +113,7 @@ class AdminTransport:
     ) -> dict[str, reports.Reply]:
         """Like `status`, with a different query for each node named in `queries`."""
         messages = {name: m.Status(REQ, _ms(timeout), str(what)) for name, what in queries.items()}
-        answers = self.ask_each({name: nodes[name] for name in queries}, messages, timeout)
+        answers = self.request_each({name: nodes[name] for name in queries}, messages, timeout)
         return cast("dict[str, reports.Reply]", self._json(answers))
 
     def faults(
@@ -130,11 +130,11 @@ class AdminTransport:
         confirmed: list[str] = []
         left, until = dict(nodes), time.monotonic() + timeout
         while left and (left_s := until - time.monotonic()) > 0:
-            done = self._json(self.ask_each(left, messages, min(AGAIN_S, left_s)))
+            done = self._json(self.request_each(left, messages, min(RETRY_TIMEOUT_S, left_s)))
             confirmed += done
             left = {name: address for name, address in left.items() if name not in done}
             if left:
-                time.sleep(REFUSED_S)
+                time.sleep(RETRY_DELAY_S)
         return confirmed
 
     def change(
@@ -152,7 +152,7 @@ class AdminTransport:
         if isinstance(answer, m.Failed) and answer.code == DENIED:
             raise Denied(answer.text)
         if not isinstance(answer, m.Changed):
-            why = f"{address} rejected the request: {_why_not(answer)}"
+            why = f"{address} rejected the request: {_rejection_text(answer)}"
             return False, {"error": why, "try": ""}
         return bool(answer.done), msgspec.json.decode(answer.body, type=dict[str, Any])
 
@@ -163,7 +163,7 @@ class AdminTransport:
         if answer is None:
             return empty, f"no response within {timeout:g} s; the backup may still complete"
         if not isinstance(answer, m.StatusIs):
-            return empty, _why_not(answer)
+            return empty, _rejection_text(answer)
         return msgspec.json.decode(
             answer.body,
         ), ""
@@ -187,9 +187,9 @@ class AdminTransport:
 
         Returns early once `enough` responses have arrived. 0 waits for all nodes.
         """
-        return self.ask_each(nodes, dict.fromkeys(nodes, message), timeout, enough)
+        return self.request_each(nodes, dict.fromkeys(nodes, message), timeout, enough)
 
-    def ask_each(
+    def request_each(
         self,
         nodes: Mapping[str, Address],
         messages: Mapping[str, Message],
@@ -212,7 +212,7 @@ class AdminTransport:
         poller, deadline = zmq.Poller(), time.monotonic() + timeout
         try:
             while True:
-                for name, place in _places(left).items():
+                for name, place in _resolve(left).items():
                     if place:
                         socket = self._connect(place)
                         sockets[socket] = name
@@ -225,7 +225,7 @@ class AdminTransport:
                     if responses and not own and self.pin is not None:
                         raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in responses)))
                     return responses
-                ready = poller.poll(min(left_ms, NAMES_MS) if left else left_ms)
+                ready = poller.poll(min(left_ms, LOOKUP_POLL_MS) if left else left_ms)
                 responses |= _read([socket for socket, _ in ready], sockets)
         finally:
             for socket in sockets:
@@ -265,13 +265,13 @@ def _frame(message: Message, pinned: bytes) -> bytes:
     return encode_frame(tag, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
 
 
-def _places(left: dict[str, str]) -> dict[str, str]:
+def _resolve(left: dict[str, str]) -> dict[str, str]:
     """Remove the finished lookups from `left` and return their addresses ("" if not found)."""
     resolved = {}
     for name, address in list(left.items()):
         place, done = address, True
         if is_name(address):
-            lead = shared().look(address, NAMES_AGE_MS)
+            lead = shared().look(address, LOOKUP_MAX_AGE_MS)
             place, done = lead.place, lead.done
         if done:
             resolved[name] = place
@@ -279,7 +279,7 @@ def _places(left: dict[str, str]) -> dict[str, str]:
     return resolved
 
 
-def _why_not(answer: Message) -> str:
+def _rejection_text(answer: Message) -> str:
     return answer.text if isinstance(answer, m.Failed) else "unexpected response"
 
 

@@ -13,11 +13,11 @@ import click
 from dynamo.admin import suggest
 from dynamo.cli.command_table import COMMANDS, COMPLETE, SECTIONS
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import CONTEXT, Verbs, error_json, sentence
+from dynamo.cli.common.shared import CONTEXT, CommandGroup, error_json, error_text
 from dynamo.client.formatting import escaped_lines
 
 
-class LazyGroup(Verbs):
+class LazyGroup(CommandGroup):
     """A click group whose commands are imported when they are asked for."""
 
     def __init__(self, table: Mapping[str, str], **more: Any) -> None:
@@ -96,14 +96,14 @@ def _dispatch(args: list[str]) -> int:
     except (KeyboardInterrupt, click.Abort):
         raise KeyboardInterrupt from None
     except Exception as error:
-        if not foreseen(error):
+        if not is_expected(error):
             raise
         options = args[: args.index("--")] if "--" in args else args
-        complain(error, as_json="--json" in options)
+        print_error(error, as_json="--json" in options)
         return exits.of_error(error)
 
 
-def foreseen(error: Exception) -> bool:
+def is_expected(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
     from dynamo.client.errors import DynamoError
     from dynamo.net.key_files import SecretFileError
@@ -114,12 +114,12 @@ def foreseen(error: Exception) -> bool:
     return isinstance(error, DynamoError | click.ClickException | OSError | of_nodes)
 
 
-def complain(error: Exception, as_json: bool) -> None:
+def print_error(error: Exception, as_json: bool) -> None:
     """Print an error to stderr, as text or as a JSON object."""
     if as_json:
         print(show.json_line(error_json(error), sys.stderr), file=sys.stderr)
         return
-    message = sentence(error)
+    message = error_text(error)
     ctx = getattr(error, "ctx", None)
     if isinstance(error, click.UsageError) and ctx is not None:
         message += f"\nHelp: {ctx.command_path} --help"

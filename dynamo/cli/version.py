@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import platform
 
-from dynamo.admin.survey import FIRST_ROUND_S, Survey, runs
+from dynamo.admin.survey import FIRST_ROUND_S, Survey, describe_versions
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
@@ -48,7 +48,7 @@ def version(shell: Shell) -> None:
         )
     if survey is not None:
         silent = f"; {join_words(survey.silent)}: no response" if survey.silent else ""
-        shell.print(escaped(f"Ring {survey.ring.cluster}: {runs(survey)}{silent}"))
+        shell.print(escaped(f"Ring {survey.ring.cluster}: {describe_versions(survey)}{silent}"))
 
 
 def _format() -> int | None:

@@ -9,7 +9,7 @@ import time
 
 from dynamo.admin import explain, key_view
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.key_view import Holding, KeyView, Value
+from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
 from dynamo.client.api.blocking import connect
@@ -135,21 +135,21 @@ def inspect(
     """Return what `dynamo explain` shows."""
     full = _full_key(survey, bucket, group, key)
     view = explain.inspect(connection, survey, full)
-    replicas = [holding for holding in view.holdings if holding.is_owner]
+    replicas = [version for version in view.versions if version.is_replica]
     return {
         "label": _entry(full)["label"],
         "headline": key_view.headline(view),
-        "converged": all(holding.current for holding in replicas),
+        "converged": all(version.current for version in replicas),
         "partition": view.partition,
         "values": [_value(view, value) for value in view.values],
-        "nodes": [_holding(view, holding) for holding in view.holdings if holding.role],
+        "nodes": [_node_version(view, version) for version in view.versions if version.role],
         "notes": [note for note in explain.notes(view, survey.sides()) if note],
         "next": explain.next_step(view, key, bucket=bucket, group=group or None).splitlines()[0],
     }
 
 
 def _value(view: KeyView, value: Value) -> dict[str, object]:
-    shown = not value.tombstone and not value.cut
+    shown = not value.tombstone and not value.truncated
     expired = "Tombstone" if value.tombstone else "Expired value"
     return {
         "title": f"Value {value.number}" if value.number else expired,
@@ -162,16 +162,16 @@ def _value(view: KeyView, value: Value) -> dict[str, object]:
     }
 
 
-def _holding(view: KeyView, holding: Holding) -> dict[str, object]:
+def _node_version(view: KeyView, version: NodeVersion) -> dict[str, object]:
     return {
-        "name": holding.name,
-        "role": explain.role(holding),
-        "replica": holding.is_owner,
-        "answers": holding.answered,
-        "corrupt": holding.corrupt,
-        "current": holding.current,
-        "has": [view.values.index(value) for value in holding.has],
-        "superseded": holding.superseded,
-        "clock": sorted(key_view.dot_text(view, dot) for dot in holding.clock.items()),
-        "digest": holding.digest[:8],
+        "name": version.name,
+        "role": explain.role(version),
+        "replica": version.is_replica,
+        "answers": version.responded,
+        "corrupt": version.corrupt,
+        "current": version.current,
+        "has": [view.values.index(value) for value in version.has],
+        "superseded": version.superseded,
+        "clock": sorted(key_view.dot_text(view, dot) for dot in version.clock.items()),
+        "digest": version.digest[:8],
     }

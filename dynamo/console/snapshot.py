@@ -52,7 +52,7 @@ def snapshot(
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     return result | {
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
-        "checks": [{"name": check.name, "fine": check.fine} for check in checks.CHECKS],
+        "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.away,
         "under_replicated": len(survey.partitions_below(survey.ring.n)),

@@ -78,7 +78,7 @@ class Timeline:
         before, self._open = self._open, {}
         for problem in problems:
             finding = problem.finding
-            subject = (problem.check, *(() if finding.passes else problem.nodes))
+            subject = (problem.check, *(() if finding.transient else problem.nodes))
             self._open.setdefault(subject, []).append(problem)
             if all(finding.fix != old.finding.fix for old in before.get(subject, ())):
                 kind = "bad" if finding.level in (DEGRADED, CRITICAL) else "warn"
@@ -96,5 +96,5 @@ class Timeline:
             self.events.append(Event(now_s, "good", f"Cleared: {last.finding.what}", last.nodes))
             return
         self.events.remove(first)
-        if not last.finding.passes:
+        if not last.finding.transient:
             self.events.append(Event(first.at, "warn", f"Briefly: {first.text}", first.nodes))

@@ -645,11 +645,11 @@ def test_explain_reports_a_stale_replica_and_its_hint() -> None:
     old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(A, 2, value(2, "p2")))
     seen = view(key_reply("n1", new), key_reply("n2", old), key_reply("n3", new))
     assert key_view.headline(seen) == "1 value; n2 has not received the newest value"
-    assert seen.holdings[1].superseded == 1
+    assert seen.versions[1].superseded == 1
     kept = key_reply("n4", hint=hint("n2", new))
     seen = view(key_reply("n1", new), key_reply("n2", old), key_reply("n3", new), kept)
     assert key_view.headline(seen).endswith("newest value; n4 holds a hint for it")
-    assert seen.holdings[3].role == "for n2"
+    assert seen.versions[3].role == "for n2"
 
 
 def test_explain_reports_unresponsive_replicas() -> None:

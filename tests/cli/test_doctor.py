@@ -90,7 +90,7 @@ def facts(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
 def findings(given: Facts) -> dict[str, list[Finding]]:
     """Return the findings that need an operator, by check."""
     by_check = {
-        name: [finding for finding in each if not finding.passes]
+        name: [finding for finding in each if not finding.transient]
         for name, each in checks.findings(given).items()
     }
     return {name: each for name, each in by_check.items() if each}
@@ -212,7 +212,7 @@ def test_each_check_detects_its_problem_and_suggests_a_fix(
     replies = healthy_replies()
     break_it(replies)
     by_check = findings(facts(replies))
-    assert what in by_check[check][0].told
+    assert what in by_check[check][0].message
     assert fix in by_check[check][0].fix
     finding = by_check[check][0]
     # The reason for a stalled transfer is a node's own text, and may name other nodes.
@@ -338,7 +338,7 @@ def test_clock_difference_within_request_latency_is_not_skew() -> None:
     replies["clocks"]["n2"]["s"] += 1.4
     assert "clocks" in findings(facts(replies))
     given = facts(replies)
-    assert findings(given._replace(survey=given.survey._replace(asking_s=1.0))) == {}
+    assert findings(given._replace(survey=given.survey._replace(query_s=1.0))) == {}
 
 
 # --- a real ring ----------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ def machine(ring: Ring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     (port,) = free_ports(1)
     monkeypatch.setattr(nearby, "PORT", port)
     monkeypatch.setattr(nearby, "PORTS", ports_of(ring))
-    monkeypatch.setattr(nearby, "ANSWER_S", 5.0)
+    monkeypatch.setattr(nearby, "PROBE_TIMEOUT_S", 5.0)
     monkeypatch.chdir(tmp_path)
 
 
@@ -112,7 +112,7 @@ def test_explicit_url_disables_discovery(monkeypatch, capsys, how):
 
 
 def test_all_commands_allowed_on_a_guessed_ring_exist():
-    for path in nearby.READING:
+    for path in nearby.READ_ONLY_COMMANDS:
         command: click.Command | None = cli
         for word in path.split():
             assert isinstance(command, click.Group)

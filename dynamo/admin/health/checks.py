@@ -22,19 +22,19 @@ from dynamo.admin.health.deployment_checks import zones as zone_placement
 from dynamo.admin.health.findings import (
     DEGRADED,
     RECOVERING,
-    WAIT,
+    WAIT_COMMAND,
     Facts,
     Finding,
 )
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import (
+    authentication,
+    availability,
     changes,
     clocks,
     directories,
-    doors,
-    keys,
+    duplicate_names,
     links,
-    names,
     nodes,
     requests,
     settings,
@@ -59,15 +59,15 @@ HINT_STUCK_S, HINT_OLD_S = 300, 3_600
 UNVERIFIED_S = 900
 TOMBSTONE_S = 3_600
 TRANSFER_S = 600
-HINTED = "these writes are readable from the other replicas"
+HINTED_EFFECT = "these writes are readable from the other replicas"
 
-Look = Callable[[Facts], Iterator[Finding]]
+CheckFunction = Callable[[Facts], Iterator[Finding]]
 
 
 # --- replication ----------------------------------------------------------------------------------
 
 
-def copies(facts: Facts) -> Iterator[Finding]:
+def replication(facts: Facts) -> Iterator[Finding]:
     ring = facts.survey.ring
     count = len(ring.nodes)
     # The ring reply caps n at the node count; each status reports the configured value.
@@ -126,7 +126,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 if away
                 else f"check the log and disk of {target}; "
                 f"{suggest.command('hints')} shows progress",
-                HINTED,
+                HINTED_EFFECT,
                 RECOVERING,
                 nodes=(name, target),
             )
@@ -143,19 +143,19 @@ def hints(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"{total}{hint_targets}",
             suggest.command("hints"),
-            HINTED,
+            HINTED_EFFECT,
             RECOVERING,
             True,
             nodes=tuple(waiting),
         )
 
 
-def comparing(facts: Facts) -> Iterator[Finding]:
+def anti_entropy(facts: Facts) -> Iterator[Finding]:
     unsure = [name for name, x in facts.survey.answers.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
-            suggest.from_node(WAIT),
+            suggest.from_node(WAIT_COMMAND),
             "reads rely on the other replicas in the meantime",
             RECOVERING,
             True,
@@ -201,7 +201,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
         yield Finding(
             f"{join_words(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
             "are not yet confirmed in sync with other replicas",
-            f"{suggest.from_node(WAIT)}; {suggest.command('repair status')} shows progress",
+            f"{suggest.from_node(WAIT_COMMAND)}; {suggest.command('repair status')} shows progress",
             "reads with r = 1 may return stale values",
             RECOVERING,
             True,
@@ -212,7 +212,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
         yield Finding(
             f"{join_words(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
             f"{plural(sum(counting.values()), 'partition')}",
-            suggest.from_node(WAIT),
+            suggest.from_node(WAIT_COMMAND),
             "reads and writes continue, but missing data cannot be detected there yet",
             RECOVERING,
             True,
@@ -228,7 +228,7 @@ def _its(names: Sized) -> str:
     return "its" if len(names) == 1 else "their"
 
 
-def damage(facts: Facts) -> Iterator[Finding]:
+def corruption(facts: Facts) -> Iterator[Finding]:
     lost = {name: len(x["lost"]) for name, x in facts.repair.items() if x["lost"]}
     for name, count in lost.items():
         yield Finding(
@@ -244,7 +244,7 @@ def damage(facts: Facts) -> Iterator[Finding]:
             damaged = plural(answer["corrupt"], "corrupt record")
             yield Finding(
                 f"{name} has quarantined {damaged}, awaiting repair from another replica",
-                f"{suggest.from_node(WAIT)}; if this persists, "
+                f"{suggest.from_node(WAIT_COMMAND)}; if this persists, "
                 f"{suggest.command('repair status')} lists the keys",
                 "the other replicas serve reads of these keys",
                 RECOVERING,
@@ -268,7 +268,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
                 "restoring them",
-                f"{suggest.from_node(WAIT)}, then replace the disk of {name}",
+                f"{suggest.from_node(WAIT_COMMAND)}, then replace the disk of {name}",
                 "the other replicas serve reads of these keys",
                 RECOVERING,
                 nodes=(name,),
@@ -276,7 +276,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
 
 
 def tombstones(facts: Facts) -> Iterator[Finding]:
-    keys, since_ms, kept = facts.survey.deleted()
+    keys, since_ms, kept = facts.survey.tombstones()
     age_s = time.time() - since_ms / 1000
     if keys and kept and age_s > TOMBSTONE_S:
         gone = [name for name in kept if name in facts.survey.away]
@@ -290,7 +290,7 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def aside(facts: Facts) -> Iterator[Finding]:
+def quarantined_keys(facts: Facts) -> Iterator[Finding]:
     for name, (count, _) in facts.survey.set_aside.items():
         yield Finding(
             f"{kept_aside(name, count)}: it missed a tombstone purge, so it cannot distinguish "
@@ -338,7 +338,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             level=DEGRADED,
             nodes=(name,),
         )
-    for name in facts.survey.full:
+    for name in facts.survey.disk_full:
         yield Finding(
             f"{name} is rejecting writes: its disk is full",
             f"free disk space on {name}, and writes resume immediately; or move data off "
@@ -349,10 +349,10 @@ def disks(facts: Facts) -> Iterator[Finding]:
             nodes=(name,),
         )
     for name in facts.metrics:
-        if name in facts.survey.full:
+        if name in facts.survey.disk_full:
             continue
-        free = facts.figure(name, "dynamo_disk_free_bytes")
-        whole = facts.figure(name, "dynamo_disk_size_bytes")
+        free = facts.metric(name, "dynamo_disk_free_bytes")
+        whole = facts.metric(name, "dynamo_disk_size_bytes")
         if free is not None and whole and free < DISK_FREE_MIN * whole:
             yield Finding(
                 f"{name} has {100 * free / whole:.0f} % of its disk left ({size_text(int(free))}), "
@@ -365,8 +365,8 @@ def disks(facts: Facts) -> Iterator[Finding]:
 
 def descriptors(facts: Facts) -> Iterator[Finding]:
     for name in facts.metrics:
-        limit = facts.figure(name, "process_max_fds") or 0
-        used = facts.figure(name, "process_open_fds") or 0
+        limit = facts.metric(name, "process_max_fds") or 0
+        used = facts.metric(name, "process_open_fds") or 0
         if 0 < limit < DESCRIPTORS_MIN or used > DESCRIPTORS_USED_MAX * limit > 0:
             yield Finding(
                 f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
@@ -393,35 +393,35 @@ def large_groups(facts: Facts) -> Iterator[Finding]:
 
 
 class Check(NamedTuple):
-    """A named health check. `fine` is displayed when it has no findings."""
+    """A named health check. `ok_text` is displayed when it has no findings."""
 
     name: str
-    fine: str
-    look: Look
+    ok_text: str
+    run: CheckFunction
 
 
 CHECKS = (
     Check("bootstrap", "no second ring exists, and no node would create one alone", bootstrap),
-    Check("keys", "enough nodes are up for reads and writes", keys),
+    Check("keys", "enough nodes are up for reads and writes", availability),
     Check("nodes", "all nodes are up and connected", nodes),
     Check("links", "every pair of live nodes can communicate", links),
     Check("speed", "no node or link is much slower than the others", speed),
-    Check("names", "no two processes share a node name", names),
+    Check("names", "no two processes share a node name", duplicate_names),
     Check("requests", "all nodes accept client requests", requests),
     Check("changes", "no ring change is in progress", changes),
-    Check("doors", "no node allows unauthenticated remote access", doors),
+    Check("doors", "no node allows unauthenticated remote access", authentication),
     Check("versions", "all nodes run the same version", versions),
     Check("settings", "client-visible settings match on all nodes", settings),
     Check("config", "the configured replication factor is in effect", ignored_settings),
     Check("clocks", "node clocks are in sync", clocks),
-    Check("copies", "there are enough nodes and zones for the replicas", copies),
+    Check("copies", "there are enough nodes and zones for the replicas", replication),
     Check("hints", "hinted handoff has no backlog", hints),
-    Check("comparing", "anti-entropy recently found the replicas in sync", comparing),
-    Check("damage", "every key has an intact replica", damage),
+    Check("comparing", "anti-entropy recently found the replicas in sync", anti_entropy),
+    Check("damage", "every key has an intact replica", corruption),
     Check("losses", "no disk has lost keys", losses),
     Check("tombstones", "tombstones are purged on time", tombstones),
     Check("groups", "no key group exceeds the supported size", large_groups),
-    Check("aside", "no keys are awaiting operator review", aside),
+    Check("aside", "no keys are awaiting operator review", quarantined_keys),
     Check("transfers", "no partition transfer is stalled", transfers),
     Check("directories", "no data directory was unexpectedly empty", directories),
     Check("disks", "all nodes have enough disk space", disks),
@@ -431,4 +431,4 @@ CHECKS = (
 
 def findings(facts: Facts) -> dict[str, list[Finding]]:
     """Run all checks and return their findings by check name."""
-    return {check.name: list(check.look(facts)) for check in CHECKS}
+    return {check.name: list(check.run(facts)) for check in CHECKS}

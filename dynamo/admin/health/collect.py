@@ -21,7 +21,7 @@ def collect_basic(connection: AdminConnection) -> Facts:
     ring_survey = survey(connection)
     if silent := {name: ring_survey.ring.nodes[name] for name in ring_survey.silent}:
         ring_survey = ring_survey._replace(
-            knocks=connection.transport.knock(
+            probes=connection.transport.knock(
                 silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
             )
         )

@@ -13,35 +13,35 @@ HEALTHY, CHANGING, RECOVERING = "healthy", "changing", "recovering"
 DEGRADED, CRITICAL = "degraded", "critical"
 LEVELS = (HEALTHY, CHANGING, RECOVERING, DEGRADED, CRITICAL)
 
-WAIT = "dynamo health --wait 60s"
+WAIT_COMMAND = "dynamo health --wait 60s"
 
 
 class Finding(NamedTuple):
-    """A problem (`what`), its remedy (`fix`), and its effect on requests (`means`).
+    """A problem (`what`), its remedy (`fix`), and its effect on requests (`effect`).
 
-    The duration is kept in `since_s` so that `what` is stable between polls. `passes` marks a
+    The duration is kept in `since_s` so that `what` is stable between polls. `transient` marks a
     transient problem, and `why` gives the cause if it is known. `nodes` are the nodes that the
     problem is about; it is empty for a problem of the ring as a whole.
     """
 
     what: str
     fix: str
-    means: str = ""
+    effect: str = ""
     level: str = HEALTHY
-    passes: bool = False
+    transient: bool = False
     since_s: float | None = None
     why: str = ""
     nodes: tuple[str, ...] = ()
 
     @property
-    def told(self) -> str:
+    def message(self) -> str:
         since = f" for {duration_text(self.since_s)}" if self.since_s else ""
         return self.what + since + (f": {self.why}" if self.why else "")
 
     def as_json(self) -> dict[str, Any]:
         """Return the finding as it appears in --json output."""
-        fields = {"what": self.told, "fix": self.fix, "means": self.means}
-        return fields | {"level": self.level, "passes": self.passes, "nodes": [*self.nodes]}
+        fields = {"what": self.message, "fix": self.fix, "means": self.effect}
+        return fields | {"level": self.level, "passes": self.transient, "nodes": [*self.nodes]}
 
 
 class Facts(NamedTuple):
@@ -55,7 +55,7 @@ class Facts(NamedTuple):
     transfers: dict[str, reports.Transfers] = {}  # noqa: RUF012
     groups: dict[str, reports.LargeGroups] = {}  # noqa: RUF012
 
-    def figure(self, node: str, name: str) -> float | None:
+    def metric(self, node: str, name: str) -> float | None:
         """Return an unlabeled metric, or None if the node does not report it."""
         report = self.metrics.get(node)
         for family, _, _, samples in report["metrics"] if report else ():

@@ -2,8 +2,8 @@
 
 The input is each node's probe statistics (see `links`). Absolute thresholds are not enough: with
 five busy nodes on two cores, healthy round trips take 30 to 150 ms, and three times longer for the
-busiest node. A finding must therefore be `TIMES` times worse than the rest of the ring. Distance
-alone never triggers one:
+busiest node. A finding must therefore be `OUTLIER_FACTOR` times worse than the rest of the ring.
+Distance alone never triggers one:
 
 - A node is stalling if it reports event loop lag, and either peers see high latency or loss or the
   lag is severe. Peers can miss periodic stalls, such as CPU throttling, because probes are periodic
@@ -24,31 +24,31 @@ from dynamo.admin.health.findings import DEGRADED, Facts, Finding
 from dynamo.admin.survey import Survey
 from dynamo.core.base import reports
 
-TIMES = 5
+OUTLIER_FACTOR = 5
 # Clients notice it, and a healthy disk or a garbage collection takes less.
 SLOW_MS = 50
 # Event loop lag that needs no confirmation by peers.
 SEVERE_LAG_MS = 3 * SLOW_MS
 # Where there is no third node to compare with.
-SLOW_ALONE_MS = 200
+SLOW_ABSOLUTE_MS = 200
 # Detects a link that drops one frame in ten. Between healthy but overloaded nodes, one probe in
 # twelve can be late enough to count as lost.
-LOST, LOST_MIN = 0.125, 3
+LOSS_RATIO, LOST_MIN = 0.125, 3
 PROBES_MIN = 15  # enough to exclude the busy period after startup
 UNANSWERED_MIN = 5
 # Bounds for large rings: observers per node, third nodes per link, and links examined.
-ASKERS_MAX, THIRDS_MAX, LINKS_MAX = 50, 20, 1_000
+OBSERVERS_MAX, DETOURS_MAX, LINKS_MAX = 50, 20, 1_000
 
-OPEN_TO_ALL = "all keys are readable and writable, but requests that need {} take longer"
+SLOW_EFFECT = "all keys are readable and writable, but requests that need {} take longer"
 
 
-class Way(reports.LinkStats):
+class ProbeStats(reports.LinkStats):
     """Statistics of the probes from one node to another."""
 
     __slots__ = ()
 
     @property
-    def known(self) -> bool:
+    def has_enough_samples(self) -> bool:
         return self.probes >= PROBES_MIN and self.ms >= 0
 
     @property
@@ -56,23 +56,25 @@ class Way(reports.LinkStats):
         return self.lost / self.probes if self.lost >= LOST_MIN else 0.0
 
 
-def way(survey: Survey, one: str, other: str) -> Way | None:
+def probe_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
     """Return probe statistics, or None if `one` did not respond or is too old to report them."""
     fields = survey.answers[one].get("links", {}).get(other) if one in survey.answers else None
-    return Way(*fields[:6]) if fields else None
+    return ProbeStats(*fields[:6]) if fields else None
 
 
-def _between(survey: Survey, one: str, other: str) -> list[Way]:
+def _between(survey: Survey, one: str, other: str) -> list[ProbeStats]:
     """Return the statistics for each direction between two nodes that has enough samples."""
     pairs = ((one, other), (other, one))
-    return [stats for pair in pairs if (stats := _judged(survey, *pair)) is not None]
+    return [stats for pair in pairs if (stats := _usable_stats(survey, *pair)) is not None]
 
 
-def _judged(survey: Survey, one: str, other: str) -> Way | None:
-    stats = way(survey, one, other)
+def _usable_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
+    stats = probe_stats(survey, one, other)
     heard = one in survey.answers and survey.answers[one]["peers"].get(other, "down") != "down"
     return (
-        stats if stats is not None and stats.known and heard and other in survey.answers else None
+        stats
+        if stats is not None and stats.has_enough_samples and heard and other in survey.answers
+        else None
     )
 
 
@@ -80,46 +82,49 @@ def speed(facts: Facts) -> Iterator[Finding]:
     """Nodes and links that are slow or lose messages."""
     survey = facts.survey
     names = [*survey.answers]
-    asking = min(len(names) - 1, ASKERS_MAX)
+    asking = min(len(names) - 1, OBSERVERS_MAX)
     columns = {}
     for at, name in enumerate(names):
         askers = (names + names)[at + 1 : at + 1 + asking]
-        inbound = [each for one in askers if (each := _judged(survey, one, name)) is not None]
+        inbound = [each for one in askers if (each := _usable_stats(survey, one, name)) is not None]
         if inbound:
             columns[name] = inbound
-    late = _late(survey)
+    late = _lagging(survey)
     # Use a lower threshold for a node that reports event loop lag itself.
-    stopped = _standing_out(columns, lambda link: link.ms - link.least_ms, SLOW_MS / 2)
-    stopped += [name for name, ms in late.items() if ms >= SEVERE_LAG_MS and _settled(survey, name)]
+    stopped = _outliers(columns, lambda link: link.ms - link.least_ms, SLOW_MS / 2)
+    stopped += [
+        name for name, ms in late.items() if ms >= SEVERE_LAG_MS and _is_warmed_up(survey, name)
+    ]
     stopped = [name for name in stopped if name in late]
-    slow = _standing_out(columns, lambda link: link.lately_ms - link.least_ms, SLOW_MS)
-    lossy = _standing_out(columns, lambda link: link.share_lost, LOST)
+    slow = _outliers(columns, lambda link: link.lately_ms - link.least_ms, SLOW_MS)
+    lossy = _outliers(columns, lambda link: link.share_lost, LOSS_RATIO)
     degraded = {*stopped, *slow, *lossy}
     links = dict(_links(survey, [name for name in names if name not in degraded]))
     # Lag at either end explains a bad link.
     degraded.update(name for pair in links for name in pair if name in late)
-    yield from (_node(name, name in late) for name in names if name in degraded)
+    yield from (_slow_node(name, name in late) for name in names if name in degraded)
     yield from (finding for pair, finding in links.items() if degraded.isdisjoint(pair))
 
 
-def _late(survey: Survey) -> dict[str, int]:
+def _lagging(survey: Survey) -> dict[str, int]:
     """Return the event loop lag of the nodes that report much more of it than the others."""
     late = {name: answer.get("late_ms", 0) for name, answer in survey.answers.items()}
     return {
         name: ms
         for name, ms in late.items()
         if ms >= SLOW_MS
-        and ms >= TIMES * median_low([x for other, x in late.items() if other != name] or [0])
+        and ms
+        >= OUTLIER_FACTOR * median_low([x for other, x in late.items() if other != name] or [0])
     }
 
 
-def _settled(survey: Survey, name: str) -> bool:
+def _is_warmed_up(survey: Survey, name: str) -> bool:
     """Whether a node has run long enough that startup does not dominate its statistics."""
-    return any(_judged(survey, name, peer) for peer in survey.answers[name].get("links", {}))
+    return any(_usable_stats(survey, name, peer) for peer in survey.answers[name].get("links", {}))
 
 
-def _standing_out(
-    columns: dict[str, list[Way]], measure: Callable[[Way], float], floor: float
+def _outliers(
+    columns: dict[str, list[ProbeStats]], measure: Callable[[ProbeStats], float], floor: float
 ) -> list[str]:
     """Nodes that measure badly on average, and at least mildly for three in four observers.
 
@@ -133,13 +138,13 @@ def _standing_out(
         if fmean(values) >= floor and most >= floor / 3:
             others = [value for other, value in middle.items() if other != name]
             usual = median_low(others or [0])
-            if fmean(values) >= TIMES * usual and most >= 2 * usual:
+            if fmean(values) >= OUTLIER_FACTOR * usual and most >= 2 * usual:
                 outliers.append(name)
     return outliers
 
 
-def _node(name: str, late: bool) -> Finding:
-    means = OPEN_TO_ALL.format(name)
+def _slow_node(name: str, late: bool) -> Finding:
+    means = SLOW_EFFECT.format(name)
     if late:
         return Finding(
             f"{name} is slow: its process stalls repeatedly",
@@ -161,26 +166,26 @@ def _node(name: str, late: bool) -> Finding:
 
 
 def _links(survey: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], Finding]]:
-    for one, other in islice(_doubtful(survey, names), LINKS_MAX):
+    for one, other in islice(_suspect_links(survey, names), LINKS_MAX):
         both = _between(survey, one, other)
-        if not both or one_way(survey, one, other):
+        if not both or is_one_way(survey, one, other):
             continue
-        thirds = islice((name for name in names if name not in (one, other)), THIRDS_MAX)
+        thirds = islice((name for name in names if name not in (one, other)), DETOURS_MAX)
         beside = [
             (near, far)
             for third in thirds
             if (near := _between(survey, one, third)) and (far := _between(survey, third, other))
         ]
         detours_ms = [_quickest(near) + _quickest(far) for near, far in beside]
-        took_ms, longest_ms = _quickest(both), SLOW_ALONE_MS
+        took_ms, longest_ms = _quickest(both), SLOW_ABSOLUTE_MS
         if detours_ms:
-            longest_ms = max(SLOW_MS, TIMES * min(detours_ms))
+            longest_ms = max(SLOW_MS, OUTLIER_FACTOR * min(detours_ms))
         else:
             took_ms -= min(each.least_ms for each in both)
         usual = median_low([_lost(near + far) for near, far in beside] or [0.0])
         if took_ms >= longest_ms:
             what = "is slow"
-        elif _lost(both) >= max(LOST, TIMES * usual) or _stuck(both):
+        elif _lost(both) >= max(LOSS_RATIO, OUTLIER_FACTOR * usual) or _stuck(both):
             what = "is losing messages"
         else:
             continue
@@ -189,20 +194,20 @@ def _links(survey: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], 
             f"the link between {one} and {other} {what}{others}",
             f"check the network between them: run ping -c 100 from {one} to {other}, and "
             f"{suggest.command('links')}",
-            OPEN_TO_ALL.format("both"),
+            SLOW_EFFECT.format("both"),
             DEGRADED,
             nodes=(one, other),
         )
         yield (one, other), finding
 
 
-def _doubtful(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
+def _suspect_links(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the pairs in which either node reports latency or loss."""
     place = {name: at for at, name in enumerate(names)}
     seen = set()
     for one in names:
         for other, fields in survey.answers[one].get("links", {}).items():
-            link = Way(*fields[:6])
+            link = ProbeStats(*fields[:6])
             ill = (
                 link.lately_ms >= SLOW_MS
                 or link.lost >= LOST_MIN
@@ -215,23 +220,23 @@ def _doubtful(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
                     yield pair
 
 
-def _quickest(ways: list[Way]) -> int:
+def _quickest(ways: list[ProbeStats]) -> int:
     return min(each.lately_ms for each in ways)
 
 
-def _lost(ways: list[Way]) -> float:
+def _lost(ways: list[ProbeStats]) -> float:
     return sum(each.lost for each in ways) / sum(each.probes for each in ways)
 
 
-def _stuck(ways: list[Way]) -> bool:
+def _stuck(ways: list[ProbeStats]) -> bool:
     """Whether recent probes all failed, as happens during TCP retransmission backoff."""
     return any(each.unanswered >= UNANSWERED_MIN for each in ways)
 
 
-def one_way(survey: Survey, one: str, other: str) -> bool:
+def is_one_way(survey: Survey, one: str, other: str) -> bool:
     """Whether the link between two nodes carries traffic in one direction at most."""
     answers = survey.answers
     if answers[one]["peers"].get(other) != "down" != answers[other]["peers"].get(one):
         return False
-    both = way(survey, one, other), way(survey, other, one)
+    both = probe_stats(survey, one, other), probe_stats(survey, other, one)
     return all(each is not None and each.unanswered >= UNANSWERED_MIN for each in both)

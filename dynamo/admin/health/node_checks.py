@@ -13,15 +13,15 @@ from dynamo.admin.health.findings import (
     DEGRADED,
     HEALTHY,
     RECOVERING,
-    WAIT,
+    WAIT_COMMAND,
     Facts,
     Finding,
 )
-from dynamo.admin.health.link_checks import one_way
+from dynamo.admin.health.link_checks import is_one_way
 from dynamo.admin.membership import GONE
 from dynamo.admin.survey import (
-    BEGAN_EMPTY,
-    UNMOUNTED,
+    STARTED_EMPTY,
+    STARTED_EMPTY_FIX,
     Survey,
 )
 from dynamo.client.formatting import duration_text, join_words, plural, sides_text
@@ -29,31 +29,31 @@ from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5
-WHYS = {
+PROBE_CAUSES = {
     REFUSED: "its machine is reachable, but the process is not running",
     SILENT: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
     NAMELESS: "its host name does not resolve from here",
 }
 # Nodes reject each other's gossip unless these settings match.
-AGREED = ("n", "r", "w", "partitions")
+SHARED_SETTINGS = ("n", "r", "w", "partitions")
 
 
-def keys(facts: Facts) -> Iterator[Finding]:
+def availability(facts: Facts) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need."""
     survey = facts.survey
     away, live = survey.away, len(survey.ring.nodes) - len(survey.away)
     if len(sides := survey.sides()) > 1:
         # Without a majority side, most nodes consider every node down, but each side may write.
         live = max(live, *map(len, sides))
-    gone = f"{who(survey)}; " if away else ""
-    full = [name for name in survey.full if name not in away]
+    gone = f"{describe_unavailable(survey)}; " if away else ""
+    full = [name for name in survey.disk_full if name not in away]
     drained = [name for name, answer in survey.answers.items() if answer.get("draining")]
     if live < survey.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
         yield Finding(
             f"{gone}no key can be written: {need}",
-            _start(survey),
+            _quorum_fix(survey),
             level=CRITICAL,
             nodes=tuple(away),
         )
@@ -83,7 +83,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
         share = f"{100 * len(unread) / len(survey.ring.owners):.0f} %"
         yield Finding(
             f"{gone}{share} of the keys have fewer than R={survey.r} replicas left",
-            _start(survey),
+            _quorum_fix(survey),
             "reads of these keys fail unless they were written during the outage; all keys are "
             "writable",
             CRITICAL,
@@ -91,7 +91,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def who(survey: Survey) -> str:
+def describe_unavailable(survey: Survey) -> str:
     """Describe the unavailable nodes."""
     down = [name for name in survey.away if survey.state(name) == "down"]
     silent = [name for name in survey.away if name not in down]
@@ -103,25 +103,25 @@ def who(survey: Survey) -> str:
     return ", ".join(parts)
 
 
-def absence(survey: Survey, name: str) -> str:
+def describe_absence(survey: Survey, name: str) -> str:
     """Describe one unavailable node."""
     return f"{name} is down" if survey.state(name) == "down" else f"{name} is not responding"
 
 
-def why_away(survey: Survey, name: str) -> str:
+def absence_cause(survey: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
     if name in survey.locked_out:
         version = survey.version(name) or "an older version"
         return f"it runs {version}, and this ring's key groups need 0.4.0 or later: upgrade it"
     if refused := _refused_settings(survey, name):
         return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
-    probe = survey.knocks.get(name, "")
-    if survey.heard(name):  # so it runs, unless that has just changed
+    probe = survey.probes.get(name, "")
+    if survey.is_up_for_peers(name):  # so it runs, unless that has just changed
         if probe in (SILENT, NAMELESS):
             return "it is unreachable from here, but other nodes can reach it"
         if probe == OPEN:
             return "other nodes can reach it, but this command timed out"
-    return WHYS.get(probe, "")
+    return PROBE_CAUSES.get(probe, "")
 
 
 def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
@@ -132,7 +132,7 @@ def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
     for answer in survey.answers.values():
         if theirs := answer.get("refused_settings", {}).get(name):
             ours: dict[str, Any] = dict(answer["settings"])
-            keys = [key for key in AGREED if theirs[key] != ours[key]]
+            keys = [key for key in SHARED_SETTINGS if theirs[key] != ours[key]]
             if "n" in keys:  # the default r and w follow n
                 keys = [key for key in keys if key not in ("r", "w")]
             has, wanted = (join_words(f"{x} = {each[x]}" for x in keys) for each in (theirs, ours))
@@ -140,14 +140,14 @@ def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
     return None
 
 
-def _upgrade(names: list[str]) -> str:
-    return f"upgrade and restart {join_words(names)}, then {suggest.from_node(WAIT)}"
+def _upgrade_fix(names: list[str]) -> str:
+    return f"upgrade and restart {join_words(names)}, then {suggest.from_node(WAIT_COMMAND)}"
 
 
-def _bring_back(survey: Survey, name: str) -> str:
+def _down_node_fix(survey: Survey, name: str) -> str:
     """What to do about a node that is down and does not answer."""
     address = survey.ring.nodes[name]
-    start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT)}"
+    start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT_COMMAND)}"
     lost = (
         f"If it will not come back: {suggest.command('cluster remove', name)}, or "
         f"{suggest.command('cluster replace', name, 'NODE')}"
@@ -162,26 +162,25 @@ def _bring_back(survey: Survey, name: str) -> str:
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
         NAMELESS: f"look up {address.host} on several machines, and fix name resolution. {lost}",
-    }.get(survey.knocks.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
+    }.get(survey.probes.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
 
 
-def _start(survey: Survey) -> str:
+def _quorum_fix(survey: Survey) -> str:
     away = survey.away
     if not away:  # the ring has become smaller than what a request needs
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
     if survey.locked_out:
-        return _upgrade(survey.locked_out)
+        return _upgrade_fix(survey.locked_out)
     for name in away:
         if refused := _refused_settings(survey, name):
             return f"set {refused[1]} for {name}, and restart it"
     first = ""
-    if off := [name for name in away if survey.knocks.get(name) == SILENT]:
+    if off := [name for name in away if survey.probes.get(name) == SILENT]:
         first = f"restore the machines or network connections of {join_words(off)}; "
-    if hang := [name for name in away if survey.knocks.get(name) == OPEN]:
+    if hang := [name for name in away if survey.probes.get(name) == OPEN]:
         first += f"kill the hung processes of {join_words(hang)}; "
-    return (
-        f"{first}dynamo node start -c FILE for {join_words(away)}, then {suggest.from_node(WAIT)}"
-    )
+    wait = suggest.from_node(WAIT_COMMAND)
+    return f"{first}dynamo node start -c FILE for {join_words(away)}, then {wait}"
 
 
 def nodes(facts: Facts) -> Iterator[Finding]:
@@ -190,7 +189,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
     if len(sides) > 1:
         yield Finding(
             f"network partition: {sides_text(sides)}",
-            f"fix the network between them, then {suggest.from_node(WAIT)}",
+            f"fix the network between them, then {suggest.from_node(WAIT_COMMAND)}",
             "each side serves the requests it can, and writes to the same key on both sides "
             "become siblings",
             DEGRADED,
@@ -201,19 +200,19 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         if (state == "up" and answers) or (len(sides) > 1 and answers):
             continue
         level = DEGRADED if state == "down" or not answers else RECOVERING
-        goes = facts.membership.wish(name) in GONE  # expected once its partitions have moved
+        goes = facts.membership.transition(name) in GONE  # expected once its partitions have moved
         fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
             fix = (
                 f"{suggest.command('tasks')} shows the progress of moving the partitions of {name}"
             )
         elif name in locked_out:
-            fix = _upgrade([name])
+            fix = _upgrade_fix([name])
         elif refused := _refused_settings(survey, name):
             fix = f"set {refused[1]} for {name}, and restart it"
         elif state == "down" and not answers:
-            fix = _bring_back(survey, name)
-        elif not answers and survey.knocks.get(name) == SILENT and survey.heard(name):
+            fix = _down_node_fix(survey, name)
+        elif not answers and survey.probes.get(name) == SILENT and survey.is_up_for_peers(name):
             fix = (
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
                 "or run the command on a member's machine"
@@ -226,13 +225,13 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"{name} responds to this command, but most nodes consider it {state}"
             if answers
-            else absence(survey, name),
+            else describe_absence(survey, name),
             fix,
             "all keys are readable and writable, and missed writes are stored as hints",
             level,
             goes,
             survey.silent_s(name),
-            why_away(survey, name),
+            absence_cause(survey, name),
             nodes=(name,),
         )
 
@@ -242,7 +241,7 @@ def links(facts: Facts) -> Iterator[Finding]:
     for side in survey.sides():
         up = [name for name in side if survey.state(name) == "up"]
         for one, other in combinations(up, 2):
-            if not survey.see_each_other(one, other) or one_way(survey, one, other):
+            if not survey.are_connected(one, other) or is_one_way(survey, one, other):
                 yield Finding(
                     f"{one} and {other} cannot reach each other, although other nodes reach both",
                     "check routes, firewalls and MTU between them; "
@@ -254,8 +253,8 @@ def links(facts: Facts) -> Iterator[Finding]:
                 )
 
 
-def names(facts: Facts) -> Iterator[Finding]:
-    for duplicate in facts.survey.twins():
+def duplicate_names(facts: Facts) -> Iterator[Finding]:
+    for duplicate in facts.survey.duplicates():
         if duplicate.name in facts.survey.away and _refused_settings(facts.survey, duplicate.name):
             continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
@@ -270,8 +269,8 @@ def names(facts: Facts) -> Iterator[Finding]:
 def directories(facts: Facts) -> Iterator[Finding]:
     for name in facts.survey.began_empty:
         yield Finding(
-            f"{name} {BEGAN_EMPTY}",
-            UNMOUNTED,
+            f"{name} {STARTED_EMPTY}",
+            STARTED_EMPTY_FIX,
             "the other replicas serve reads in the meantime",
             nodes=(name,),
         )
@@ -291,7 +290,7 @@ def requests(facts: Facts) -> Iterator[Finding]:
         if name not in drained:
             yield Finding(
                 text,
-                f"{suggest.from_node(WAIT)}; if this persists, check the log of {name}",
+                f"{suggest.from_node(WAIT_COMMAND)}; if this persists, check the log of {name}",
                 "clients use the other nodes",
                 RECOVERING,
                 nodes=(name,),
@@ -304,7 +303,7 @@ def changes(facts: Facts) -> Iterator[Finding]:
         f"{suggest.command('tasks', running[0]['task'], wait=True)}, or "
         f"{suggest.command('transfers')}"
         if running
-        else suggest.from_node(WAIT)
+        else suggest.from_node(WAIT_COMMAND)
     )
     for text in facts.membership.changes():
         yield Finding(
@@ -317,7 +316,7 @@ def changes(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def doors(facts: Facts) -> Iterator[Finding]:
+def authentication(facts: Facts) -> Iterator[Finding]:
     wide_open = [name for name, x in facts.survey.answers.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
@@ -362,7 +361,7 @@ def settings(facts: Facts) -> Iterator[Finding]:
                 else "their configuration files, and restart them"
             )
             fix = f"for {join_words(odd)}, set {name} = {value} in {them}"
-        agreed = name in AGREED
+        agreed = name in SHARED_SETTINGS
         means = "behavior depends on which node a client contacts"
         if agreed:
             means = (
@@ -388,7 +387,7 @@ def clocks(facts: Facts) -> Iterator[Finding]:
     off = {
         name: duration_text(round(abs(ahead_s - middle)) or 1)
         for name, ahead_s in ahead.items()
-        if abs(ahead_s - middle) - survey.asking_s > SKEW_S
+        if abs(ahead_s - middle) - survey.query_s > SKEW_S
     }
     if off and len(ahead) == 2:
         (apart,) = off.values()

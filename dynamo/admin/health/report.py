@@ -50,7 +50,7 @@ class HealthReport:
 
 
 def health_report(health: Verdict) -> HealthReport:
-    findings = tuple(HealthFinding(x.level, x.told, x.fix, x.nodes) for x in health.findings)
+    findings = tuple(HealthFinding(x.level, x.message, x.fix, x.nodes) for x in health.findings)
     return HealthReport(health.level, health.sentence, findings)
 
 

@@ -18,7 +18,7 @@ from dynamo.admin.health.findings import (
     Facts,
     Finding,
 )
-from dynamo.admin.health.node_checks import absence, who, why_away
+from dynamo.admin.health.node_checks import absence_cause, describe_absence, describe_unavailable
 
 
 class Verdict(NamedTuple):
@@ -45,18 +45,22 @@ def verdict(facts: Facts) -> Verdict:
         return Verdict(HEALTHY, f"{every} up, with no pending hints.", ranked, [])
     survey, worst = facts.survey, ranked[0]
     what = f"{worst.what}: {worst.why}" if worst.why else worst.what
-    text = f"{what}; {worst.means}." if worst.means else f"{what}."
+    text = f"{what}; {worst.effect}." if worst.effect else f"{what}."
     if worst.level == CHANGING:
         text = "all keys are readable and writable while the ring changes."
     elif worst.level == RECOVERING:
         text = "all keys are readable and writable while the ring recovers."
     elif worst.level == DEGRADED and len(survey.away) > 1 and len(survey.sides()) < 2:
         text = (
-            f"{who(survey)}; all keys are readable and writable, and missed writes are stored as "
-            "hints."
+            f"{describe_unavailable(survey)}; all keys are readable and writable, and missed "
+            "writes are stored as hints."
         )
-    summarized = [absence(survey, name) for name in survey.away] if who(survey) in text else []
-    whys = {name: why_away(survey, name) for name in survey.away}
+    summarized = (
+        [describe_absence(survey, name) for name in survey.away]
+        if describe_unavailable(survey) in text
+        else []
+    )
+    whys = {name: absence_cause(survey, name) for name in survey.away}
     problems = [f"{name}: {why}" for name, why in whys.items() if why and why not in text]
     problems += [
         each.what for each in ranked if each.what not in text and each.what not in summarized

@@ -119,7 +119,7 @@ def set_(
         raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
     contact = choose_contact(shell.connection)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}
-    _tell(shell, send_change(shell.connection, contact, reports.CHANGE_BUCKET, body))
+    _print_properties(shell, send_change(shell.connection, contact, reports.CHANGE_BUCKET, body))
 
 
 def _raw(name: str | bytes) -> bytes:
@@ -134,7 +134,7 @@ def _raw(name: str | bytes) -> bytes:
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
     buckets = {bytes.fromhex(one["bucket"]): one for one in list_buckets(shell.connection)}
-    _tell(shell, buckets.get(_raw(name)) or default_properties(_raw(name)))
+    _print_properties(shell, buckets.get(_raw(name)) or default_properties(_raw(name)))
 
 
 @command(
@@ -183,7 +183,7 @@ def _list_usage(shell: Shell) -> None:
         shell.print("No bucket holds data or has properties.")
 
 
-def _tell(shell: Shell, properties: Properties) -> None:
+def _print_properties(shell: Shell, properties: Properties) -> None:
     if shell.json:
         shell.emit(properties_json(properties))
         return

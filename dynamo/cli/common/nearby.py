@@ -29,10 +29,10 @@ PORT = DEFAULT_PORT
 DEFAULT = f"{HOST}:{PORT}"
 PORTS = range(PORT + 1, PORT + 10)
 FILES_MAX = 100
-ANSWER_S = 0.5
+PROBE_TIMEOUT_S = 0.5
 # Commands allowed on a ring found by port alone. Other commands modify the ring or, like export,
 # produce a file that could be mistaken for another ring's.
-READING = (
+READ_ONLY_COMMANDS = (
     "get",
     "ttl",
     "siblings",
@@ -55,13 +55,13 @@ READING = (
 )
 
 
-class Near(NamedTuple):
-    """A local ring. `node` responded at the address `place`; `url` lists its local members."""
+class LocalRing(NamedTuple):
+    """A local ring. `node` responded at the address `address`; `url` lists its local members."""
 
     cluster: str
     nodes: list[str]
     node: str
-    place: str
+    address: str
     url: str
 
     def __str__(self) -> str:
@@ -79,7 +79,7 @@ def is_free(port: int, host: str = HOST) -> bool:
     return True
 
 
-def find(transport: AdminTransport, key: str, command: str) -> tuple[Near, str] | None:
+def find(transport: AdminTransport, key: str, command: str) -> tuple[LocalRing, str] | None:
     """Return the ring for `command` and how it was found, or None if no ring responds.
 
     `key` is the caller's access key file. Raises ConnectionFailed if the choice is uncertain.
@@ -88,7 +88,7 @@ def find(transport: AdminTransport, key: str, command: str) -> tuple[Near, str] 
 
     files = _files()
     guesses = {f"{HOST}:{port}": Address(HOST, port) for port in PORTS}
-    near = _answering(transport, key, {at: place for at, (place, _, _) in files.items()} | guesses)
+    near = _responding(transport, key, {at: place for at, (place, _, _) in files.items()} | guesses)
     tags = {tag: file for _, tag, file in files.values()}
     sure = [(ring, f"configured in {tags[tag]}") for tag, ring in near.items() if tag in tags]
     if len(sure) == 1:
@@ -96,7 +96,7 @@ def find(transport: AdminTransport, key: str, command: str) -> tuple[Near, str] 
     rings = [ring for ring, _ in sure] or list(near.values())
     if not rings:
         return None
-    if len(rings) == 1 and command in READING:
+    if len(rings) == 1 and command in READ_ONLY_COMMANDS:
         return rings[0], "the only ring on nearby ports"
     raise ConnectionFailed(
         f"no node reachable at {DEFAULT}. Found {join_words(map(str, rings))} on other local "
@@ -123,35 +123,35 @@ def _files() -> dict[str, tuple[Address, str, Path]]:
     return configured
 
 
-def _answering(
+def _responding(
     transport: AdminTransport, key: str, places: Mapping[str, Address]
-) -> dict[str, Near]:
+) -> dict[str, LocalRing]:
     """The rings that answer at these addresses, by what tells them apart whatever their names."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
-    question = m.Ring(1, int(ANSWER_S * 1000), 0)
-    answers = transport.ask(asked, question, ANSWER_S) if asked else {}
-    rings: dict[str, Near] = {}
+    question = m.Ring(1, int(PROBE_TIMEOUT_S * 1000), 0)
+    answers = transport.ask(asked, question, PROBE_TIMEOUT_S) if asked else {}
+    rings: dict[str, LocalRing] = {}
     for at in asked:
         answer = answers.get(at)
         if isinstance(answer, m.RingIs) and (tag := _tag(at, key)):
-            rings.setdefault(tag, _near(at, answer))
+            rings.setdefault(tag, _local_ring(at, answer))
     return rings
 
 
-def _near(at: str, answer: m.RingIs) -> Near:
+def _local_ring(at: str, answer: m.RingIs) -> LocalRing:
     members = {f"{host}:{port}": name for name, host, port in answer.members}
     names = {name: place for place, name in members.items()}
     seeds = [
         names[name] for name in sorted(names, key=natural_order) if names[name].startswith("127.")
     ]
     url = f"dynamo://{','.join(seeds or [at])}"
-    return Near(answer.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
+    return LocalRing(answer.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
 
 
 def _tag(at: str, key: str) -> str:
     from dynamo.client.api.blocking import connect
     from dynamo.client.api.raw import Raw
 
-    with suppress(DynamoError), connect(f"dynamo://{at}", key=key, timeout=ANSWER_S) as kv:
+    with suppress(DynamoError), connect(f"dynamo://{at}", key=key, timeout=PROBE_TIMEOUT_S) as kv:
         return Raw(kv).tag()
     return ""

@@ -48,13 +48,13 @@ class _Lines(ProgressDisplay):
 
     def __init__(self, total: int | None, what: str) -> None:
         super().__init__(total, what)
-        self._started = self._said = time.monotonic()
+        self._started = self._printed_at = time.monotonic()
 
     def advance(self, n: int = 1) -> None:
         super().advance(n)
         now = time.monotonic()
-        if now - self._said >= LINE_EVERY_S:
-            self._said = now
+        if now - self._printed_at >= LINE_EVERY_S:
+            self._printed_at = now
             rate = self.done / (now - self._started)
             of = f" of {self.total:,}" if self.total is not None else ""
             print(f"{self.what}: {self.done:,}{of} ({rate:,.0f}/s)", file=sys.stderr, flush=True)

@@ -162,7 +162,7 @@ class _DiscoveringConnection(AdminConnection):
         self.url = ring.url
         self._shell.say(
             f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
-            f"{ring.place}.\n"
+            f"{ring.address}.\n"
             f"To select this ring: export DYNAMO_URL={ring.url}"
         )
         return True
@@ -173,12 +173,12 @@ def error_json(error: Exception) -> dict[str, Any]:
     then = getattr(error, "then", "")
     return {
         "error": type(error).__name__,
-        "message": sentence(error),
+        "message": error_text(error),
         "maybe_applied": bool(getattr(error, "maybe_applied", False)),
     } | ({"try": then} if then else {})
 
 
-def sentence(error: Exception) -> str:
+def error_text(error: Exception) -> str:
     """Return a readable message for an error."""
     if isinstance(error, click.ClickException):
         text = error.format_message()
@@ -264,7 +264,7 @@ class HelpFirst(click.Command):
         return super().get_short_help_str(sys.maxsize).rstrip(".")
 
 
-class Verbs(HelpFirst, click.Group):
+class CommandGroup(HelpFirst, click.Group):
     """A command group that suggests corrections for misspelled subcommands."""
 
     def resolve_command(
@@ -354,7 +354,7 @@ def group(
 
         attributes.setdefault("context_settings", CONTEXT)
         click_group: click.Group = click.group(
-            name, cls=Verbs, examples=examples, invoke_without_command=True, **attributes
+            name, cls=CommandGroup, examples=examples, invoke_without_command=True, **attributes
         )(run)
         return click_group
 

@@ -27,12 +27,12 @@ def doctor(shell: Shell) -> int:
     """
     facts = collect_all(shell.connection)
     by_check = findings(facts)
-    problems = [finding for each in by_check.values() for finding in each if not finding.passes]
+    problems = [finding for each in by_check.values() for finding in each if not finding.transient]
     if shell.json:
         by_transience: dict[bool, list[dict[str, Any]]] = {False: [], True: []}
         for name, each in by_check.items():
             for finding in each:
-                by_transience[finding.passes].append({"check": name, **finding.as_json()})
+                by_transience[finding.transient].append({"check": name, **finding.as_json()})
         checks = [check.name for check in CHECKS]
         head = {"findings": by_transience[False], "passing": by_transience[True]}
         shell.emit(head | {"checks": checks, "silent": facts.survey.silent})
@@ -49,16 +49,16 @@ def _print(shell: Shell, facts: Facts, by_check: dict[str, list[Finding]]) -> No
     grid.add_column(no_wrap=True)
     for check in CHECKS:
         if not by_check[check.name]:
-            grid.add_row(show.text(("ok", "green")), check.name, show.text((check.fine, "dim")))
+            grid.add_row(show.text(("ok", "green")), check.name, show.text((check.ok_text, "dim")))
         for finding in by_check[check.name]:
-            mark = ("transient", "yellow") if finding.passes else ("PROBLEM", "bold red")
-            means = f"; {finding.means}" if finding.means else ""
-            grid.add_row(show.text(mark), check.name, show.text(finding.told, means))
-            if not finding.passes:
+            mark = ("transient", "yellow") if finding.transient else ("PROBLEM", "bold red")
+            means = f"; {finding.effect}" if finding.effect else ""
+            grid.add_row(show.text(mark), check.name, show.text(finding.message, means))
+            if not finding.transient:
                 grid.add_row("", "", show.text(("Fix: ", "bold"), finding.fix))
     shell.print(grid)
     shell.print()
-    count = sum(not finding.passes for each in by_check.values() for finding in each)
+    count = sum(not finding.transient for each in by_check.values() for finding in each)
     nodes = facts.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
     if facts.survey.silent:

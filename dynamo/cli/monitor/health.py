@@ -18,7 +18,7 @@ from dynamo.cli.monitor.status import LEVEL_STYLES, print_verdict
 from dynamo.client.formatting import escaped
 
 WATCH_S = 1.0
-SAY_EVERY_S = 5.0
+PRINT_EVERY_S = 5.0
 
 
 @command(
@@ -57,7 +57,7 @@ def _reason_printer(shell: Shell) -> ProgressCallback:
 
     def print_reason(progress: ProgressReport) -> None:
         nonlocal printed, printed_at
-        is_due = not printed or time.monotonic() - printed_at > SAY_EVERY_S
+        is_due = not printed or time.monotonic() - printed_at > PRINT_EVERY_S
         if is_due and progress.step != printed:
             shell.say(f"waiting: {escaped(progress.step)}")
             printed, printed_at = progress.step, time.monotonic()

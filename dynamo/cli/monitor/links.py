@@ -11,9 +11,9 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.changes import check_member
 from dynamo.admin.health.findings import Facts, Finding
-from dynamo.admin.health.link_checks import SLOW_MS, TIMES, speed, way
+from dynamo.admin.health.link_checks import OUTLIER_FACTOR, SLOW_MS, probe_stats, speed
+from dynamo.admin.health.node_checks import describe_unavailable
 from dynamo.admin.health.node_checks import links as cuts
-from dynamo.admin.health.node_checks import who
 from dynamo.admin.links import link_summary
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey, survey
@@ -68,7 +68,7 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     if len(names) == 1 < len(ring_survey.ring.nodes):
         _print_one(shell, ring_survey, names[0])
     elif len(names) > NODES_MAX and not nodes:
-        _print_odd(shell, ring_survey, names)
+        _print_outliers(shell, ring_survey, names)
     else:
         _print_matrix(shell, ring_survey, names)
     if findings:
@@ -83,7 +83,7 @@ def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
         for other in survey.ring.nodes:
             if other == one:
                 continue
-            stats = way(survey, one, other)
+            stats = probe_stats(survey, one, other)
             fields = stats._asdict() if stats else {}
             state = answer["peers"].get(other)
             entries.append({"from": one, "to": other, "state": state, **fields})
@@ -170,20 +170,22 @@ def _print_one(shell: Shell, survey: Survey, name: str) -> None:
     _print_legend(shell, [cell for cells in both for cell in cells])
 
 
-def _print_odd(shell: Shell, survey: Survey, names: list[str]) -> None:
+def _print_outliers(shell: Shell, survey: Survey, names: list[str]) -> None:
     """Print only the outliers of a large ring."""
     measured = {
         (one, other): stats
         for one in survey.answers
         for other in names
-        if (stats := way(survey, one, other)) is not None and stats.ms >= 0
+        if (stats := probe_stats(survey, one, other)) is not None and stats.ms >= 0
     }
     usual_ms = median_low(each.ms for each in measured.values()) if measured else 0
     odd = {name: 0 for name in names if name not in survey.away}
     for one in odd:
         for other in odd:
             link = link_summary(survey, one, other)
-            if link.state not in ("self", "up") or link.ms >= max(SLOW_MS, TIMES * usual_ms):
+            if link.state not in ("self", "up") or link.ms >= max(
+                SLOW_MS, OUTLIER_FACTOR * usual_ms
+            ):
                 odd[one] += 1
                 odd[other] += 1
     most = sorted((name for name in odd if odd[name]), key=lambda name: -odd[name])[:NODES_MAX]
@@ -191,7 +193,7 @@ def _print_odd(shell: Shell, survey: Survey, names: list[str]) -> None:
         _print_matrix(shell, survey, [name for name in names if name in most])
         shell.print()
     if survey.away:
-        shell.print(show.text(f"{who(survey)}."))
+        shell.print(show.text(f"{describe_unavailable(survey)}."))
     count = f"{len(most)} of {len(odd):,} nodes stand out" if most else "No node stands out"
     shell.print(
         show.text(

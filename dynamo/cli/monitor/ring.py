@@ -57,13 +57,13 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
-        svg.write_text(drawn(ringpicture.picture(ring_survey, ring_membership)), "utf-8")
+        svg.write_text(drawn(ringpicture.build_diagram(ring_survey, ring_membership)), "utf-8")
     if shell.json:
         shell.emit(_as_json(ring_survey, ring_membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
         shell.print(f"Wrote {escaped(str(svg))}")
     else:
-        ringpicture.draw(shell, ringpicture.picture(ring_survey, ring_membership))
+        ringpicture.draw(shell, ringpicture.build_diagram(ring_survey, ring_membership))
 
 
 # --- a key ----------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ def _as_json(survey: Survey, membership: Membership) -> dict[str, Any]:
                 "name": name,
                 "address": str(address),
                 "state": survey.state(name),
-                "wish": membership.wish(name),
+                "wish": membership.transition(name),
                 "primary": shares[name][0],
                 "replica": shares[name][1],
             }

@@ -31,13 +31,13 @@ CELLS_MAX = 1024
 LABEL_COLUMNS = 8
 
 
-class Share(NamedTuple):
+class NodeShare(NamedTuple):
     """One node in the diagram, with its shares of all keys."""
 
     name: str
     zone: str
     state: str
-    wish: str
+    transition: str
     sign: str
     colour: str
     primary: float
@@ -45,13 +45,13 @@ class Share(NamedTuple):
     balance: float | None  # actual replicas / target replicas; None without a target
 
 
-class Picture(NamedTuple):
+class RingDiagram(NamedTuple):
     """The ring, its nodes, and cells that each represent `per_cell` partitions."""
 
     ring: Topology
     r: int
     w: int
-    nodes: dict[str, Share]
+    nodes: dict[str, NodeShare]
     per_cell: int
     moving: frozenset[int]  # cells with a moving partition
 
@@ -60,23 +60,23 @@ class Picture(NamedTuple):
         """The first partition of each cell."""
         return list(range(0, len(self.ring.owners), self.per_cell))
 
-    def owner(self, partition: int, place: int = 0) -> Share | None:
+    def owner(self, partition: int, place: int = 0) -> NodeShare | None:
         owners = self.ring.owners[partition]
         return self.nodes.get(owners[place]) if place < len(owners) else None
 
 
-def picture(survey: Survey, membership: Membership) -> Picture:
+def build_diagram(survey: Survey, membership: Membership) -> RingDiagram:
     """Build the diagram's data."""
     ring, shares, fair = survey.ring, survey.shares(), fair_shares(survey.ring, membership)
     nodes = {}
     for at, name in enumerate(ring.nodes):
         primary, replica = shares[name]
         should = fair.get(name)
-        nodes[name] = Share(
+        nodes[name] = NodeShare(
             name,
             membership.zone(name),
             survey.state(name),
-            membership.wish(name),
+            membership.transition(name),
             SIGNS[at % len(SIGNS)],
             colour(at),
             primary,
@@ -85,7 +85,7 @@ def picture(survey: Survey, membership: Membership) -> Picture:
         )
     per_cell = max(1, -(-len(ring.owners) // CELLS_MAX))
     moving = frozenset(partition // per_cell for partition in membership.moving)
-    return Picture(ring, survey.r, survey.w, nodes, per_cell, moving)
+    return RingDiagram(ring, survey.r, survey.w, nodes, per_cell, moving)
 
 
 def colour(at: int) -> str:
@@ -116,36 +116,36 @@ def fair_shares(ring: Topology, membership: Membership) -> dict[str, Fraction]:
 # --- in the terminal ------------------------------------------------------------------------------
 
 
-def draw(shell: Shell, picture: Picture) -> None:
+def draw(shell: Shell, diagram: RingDiagram) -> None:
     """Print the node table, then each partition as the symbol of its primary."""
-    shell.print(show.text(*_head(picture)))
+    shell.print(show.text(*_head(diagram)))
     shell.print()
-    shell.print(_node_table(picture))
+    shell.print(_node_table(diagram))
     shell.print()
-    _draw_partitions(shell, picture)
+    _draw_partitions(shell, diagram)
 
 
-def _head(picture: Picture) -> list[str | tuple[str, str]]:
-    ring = picture.ring
+def _head(diagram: RingDiagram) -> list[str | tuple[str, str]]:
+    ring = diagram.ring
     return [
         "Cluster ",
         (ring.cluster, "bold"),
-        f"   {plural(len(picture.nodes), 'node')}   N={ring.n} R={picture.r} W={picture.w}   "
+        f"   {plural(len(diagram.nodes), 'node')}   N={ring.n} R={diagram.r} W={diagram.w}   "
         f"ring v{ring.version}   {ring.partitions:,} partitions",
     ]
 
 
-def _node_table(picture: Picture) -> Any:
-    zones = any(node.zone for node in picture.nodes.values())
-    largest = max((node.replica for node in picture.nodes.values()), default=0) or 1
+def _node_table(diagram: RingDiagram) -> Any:
+    zones = any(node.zone for node in diagram.nodes.values())
+    largest = max((node.replica for node in diagram.nodes.values()), default=0) or 1
     rows = []
-    for node in picture.nodes.values():
+    for node in diagram.nodes.values():
         state = node.state.upper() if node.state == "down" else node.state
-        wish = (f", {node.wish}" if node.wish else "", "bold cyan")
+        transition = (f", {node.transition}" if node.transition else "", "bold cyan")
         cells: list[Any] = [show.text((f" {node.sign} ", _on(node.colour))), node.name]
         cells += [node.zone or "–"] if zones else []
         cells += [
-            show.text((state, STATE_STYLES[node.state]), wish),
+            show.text((state, STATE_STYLES[node.state]), transition),
             f"{100 * node.primary:.1f} %",
             f"{100 * node.replica:.1f} %",
             f"{100 * node.balance:.0f} %" if node.balance is not None else "–",
@@ -166,28 +166,28 @@ def _bar(part: float, columns: int = 16) -> str:
     return "█" * (halves // 2) + "▌" * (halves % 2)
 
 
-def _draw_partitions(shell: Shell, picture: Picture) -> None:
-    cells = picture.cells
+def _draw_partitions(shell: Shell, diagram: RingDiagram) -> None:
+    cells = diagram.cells
     what = (
         "partition"
-        if picture.per_cell == 1
-        else f"{picture.per_cell} partitions (the first is shown)"
+        if diagram.per_cell == 1
+        else f"{diagram.per_cell} partitions (the first is shown)"
     )
     shell.print(f"Primary replicas in ring order, one symbol per {what}:")
     row = _row_cells()
     for start in range(0, len(cells), row):
         parts: list[str | tuple[str, str]] = [(f"{cells[start]:>6,}  ", "dim")]
         for partition in cells[start : start + row]:
-            node = picture.owner(partition)
+            node = diagram.owner(partition)
             parts.append((node.sign, _on(node.colour)) if node else ".")
         shell.print(show.text(*parts))
         marks = "".join(
-            "^" if start + at in picture.moving else " "
+            "^" if start + at in diagram.moving else " "
             for at in range(len(cells[start : start + row]))
         ).rstrip()
         if marks:
             shell.print(show.text(" " * LABEL_COLUMNS, (marks, "bold cyan")))
-    if picture.moving:
+    if diagram.moving:
         shell.print(
             show.text(("^", "bold cyan"), f" moving to other nodes: {suggest.command('transfers')}")
         )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from html import escape
 from math import cos, pi, sin
 
-from dynamo.cli.monitor.ringpicture import Picture, Share
+from dynamo.cli.monitor.ringpicture import NodeShare, RingDiagram
 from dynamo.client.formatting import plural
 
 MIDDLE, OUTER, INNER = 330.0, 262.0, 118.0
@@ -37,21 +37,21 @@ _STYLE = """\
 _NODE, _ZONE, _STATE, _FIGURES = 34, 156, 244, (384, 468, 590)
 
 
-def svg(picture: Picture) -> str:
+def svg(diagram: RingDiagram) -> str:
     """Return the SVG document."""
-    height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(picture.nodes) + 4))
+    height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(diagram.nodes) + 4))
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img">',
-        f"<title>Ring of the cluster {escape(picture.ring.cluster)}</title>",
+        f"<title>Ring of the cluster {escape(diagram.ring.cluster)}</title>",
         _STYLE,
-        *_hatches(picture),
+        *_hatches(diagram),
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="12"/>',
-        *_rings(picture),
-        *_marks(picture),
-        *_scale(picture),
-        *_middle(picture),
-        *_legend(picture),
+        *_rings(diagram),
+        *_marks(diagram),
+        *_scale(diagram),
+        *_middle(diagram),
+        *_legend(diagram),
         "</svg>",
     ]
     return "\n".join(lines) + "\n"
@@ -60,15 +60,15 @@ def svg(picture: Picture) -> str:
 # --- the ring -------------------------------------------------------------------------------------
 
 
-def _rings(picture: Picture) -> Iterator[str]:
-    depth = min(RINGS_MAX, max((len(owners) for owners in picture.ring.owners), default=0))
+def _rings(diagram: RingDiagram) -> Iterator[str]:
+    depth = min(RINGS_MAX, max((len(owners) for owners in diagram.ring.owners), default=0))
     edge = OUTER
     for place, thick in enumerate(_thicknesses(depth)):
-        lined = ' class="gap" stroke-width="1.2"' if len(picture.cells) <= LINED_MAX else ""
+        lined = ' class="gap" stroke-width="1.2"' if len(diagram.cells) <= LINED_MAX else ""
         opacity = 1 - 0.12 * place
         yield f'<g fill-opacity="{opacity:.2f}"{lined}>'
-        for name, path in _paths(picture, place, edge, edge - thick).items():
-            node = picture.nodes[name]
+        for name, path in _paths(diagram, place, edge, edge - thick).items():
+            node = diagram.nodes[name]
             what = ("first", "second", "third")[place] if place < 3 else f"{place + 1}th"
             title = f"<title>{escape(name)}, {what} replica</title>"
             yield f'<path fill="{_fill(node)}" d="{path}">{title}</path>'
@@ -83,20 +83,20 @@ def _thicknesses(depth: int) -> list[float]:
     return [room * part / sum(parts) for part in parts]
 
 
-def _paths(picture: Picture, place: int, outer: float, inner: float) -> dict[str, str]:
+def _paths(diagram: RingDiagram, place: int, outer: float, inner: float) -> dict[str, str]:
     """Per owner, all its arcs at this place as one path."""
-    count = len(picture.cells)
+    count = len(diagram.cells)
     sectors: dict[str, list[str]] = {}
-    for name, first, last in _runs(picture, place, apart=count <= LINED_MAX):
+    for name, first, last in _runs(diagram, place, apart=count <= LINED_MAX):
         sectors.setdefault(name, []).append(_sector(first / count, last / count, outer, inner))
     return {name: "".join(parts) for name, parts in sectors.items()}
 
 
-def _runs(picture: Picture, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
+def _runs(diagram: RingDiagram, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
     """Yield (node, start, end) for each run of cells on one node, or for each cell if `apart`."""
     names = [
-        node.name if (node := picture.owner(partition, place)) else None
-        for partition in picture.cells
+        node.name if (node := diagram.owner(partition, place)) else None
+        for partition in diagram.cells
     ]
     start = 0
     for end, name in enumerate(names, 1):
@@ -122,13 +122,13 @@ def _sector(start: float, end: float, outer: float, inner: float) -> str:
     )
 
 
-def _fill(node: Share) -> str:
+def _fill(node: NodeShare) -> str:
     return f"url(#down-{node.sign}-{node.colour[1:]})" if node.state == "down" else node.colour
 
 
-def _hatches(picture: Picture) -> Iterator[str]:
+def _hatches(diagram: RingDiagram) -> Iterator[str]:
     """What a node that is down owns is hatched."""
-    down = [node for node in picture.nodes.values() if node.state == "down"]
+    down = [node for node in diagram.nodes.values() if node.state == "down"]
     if down:
         yield "<defs>"
     for node in down:
@@ -142,20 +142,20 @@ def _hatches(picture: Picture) -> Iterator[str]:
         yield "</defs>"
 
 
-def _marks(picture: Picture) -> Iterator[str]:
+def _marks(diagram: RingDiagram) -> Iterator[str]:
     """Mark moving partitions outside the ring."""
-    count = len(picture.cells)
+    count = len(diagram.cells)
     sectors = [
         _sector(cell / count, (cell + 1) / count, OUTER + 9, OUTER + 4)
-        for cell in sorted(picture.moving)
+        for cell in sorted(diagram.moving)
     ]
     if sectors:
         yield f'<path class="move" d="{"".join(sectors)}"/>'
 
 
-def _scale(picture: Picture) -> Iterator[str]:
+def _scale(diagram: RingDiagram) -> Iterator[str]:
     """Draw partition numbers around the ring."""
-    partitions = len(picture.ring.owners)
+    partitions = len(diagram.ring.owners)
     steps = min(8, partitions)
     for step in range(steps):
         turn = step / steps
@@ -166,11 +166,11 @@ def _scale(picture: Picture) -> Iterator[str]:
         yield _text(float(x), float(y) + 4, text, "soft small", "middle")
 
 
-def _middle(picture: Picture) -> Iterator[str]:
-    ring = picture.ring
+def _middle(diagram: RingDiagram) -> Iterator[str]:
+    ring = diagram.ring
     lines = (
         (f"{ring.partitions:,} partitions", "ink big"),
-        (f"N={ring.n}  R={picture.r}  W={picture.w}", "soft"),
+        (f"N={ring.n}  R={diagram.r}  W={diagram.w}", "soft"),
         (f"ring v{ring.version}", "soft"),
     )
     for at, (text, style) in enumerate(lines):
@@ -180,11 +180,11 @@ def _middle(picture: Picture) -> Iterator[str]:
 # --- the legend -----------------------------------------------------------------------------------
 
 
-def _legend(picture: Picture) -> Iterator[str]:
-    yield _text(LEGEND_X, 72, picture.ring.cluster, "ink title")
-    up = sum(node.state == "up" for node in picture.nodes.values())
-    yield _text(LEGEND_X, 98, f"{plural(len(picture.nodes), 'node')}, {up} up", "soft")
-    zoned = any(node.zone for node in picture.nodes.values())
+def _legend(diagram: RingDiagram) -> Iterator[str]:
+    yield _text(LEGEND_X, 72, diagram.ring.cluster, "ink title")
+    up = sum(node.state == "up" for node in diagram.nodes.values())
+    yield _text(LEGEND_X, 98, f"{plural(len(diagram.nodes), 'node')}, {up} up", "soft")
+    zoned = any(node.zone for node in diagram.nodes.values())
     heads = [(_NODE, "NODE"), (_STATE, "STATE"), *([(_ZONE, "ZONE")] if zoned else [])]
     for x, title in heads:
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head")
@@ -192,15 +192,15 @@ def _legend(picture: Picture) -> Iterator[str]:
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head", "end")
     end = LEGEND_X + _FIGURES[-1]
     yield f'<path class="rule" d="M{LEGEND_X} {LEGEND_Y - 5}H{end}" fill="none"/>'
-    for at, node in enumerate(picture.nodes.values()):
+    for at, node in enumerate(diagram.nodes.values()):
         yield from _entry(node, LEGEND_Y + 16 + LINE * at)
-    y = LEGEND_Y + 16 + LINE * len(picture.nodes) + 16
-    for line in _notes(picture):
+    y = LEGEND_Y + 16 + LINE * len(diagram.nodes) + 16
+    for line in _notes(diagram):
         yield _text(LEGEND_X, y, line, "soft small")
         y += 19
 
 
-def _entry(node: Share, y: float) -> Iterator[str]:
+def _entry(node: NodeShare, y: float) -> Iterator[str]:
     yield (
         f'<rect x="{LEGEND_X}" y="{y - 13}" width="20" height="16" rx="3" fill="{_fill(node)}" '
         f'stroke="{node.colour}"/>'
@@ -208,8 +208,8 @@ def _entry(node: Share, y: float) -> Iterator[str]:
     yield _text(LEGEND_X + _NODE, y, _short(node.name, 13), "ink")
     yield _text(LEGEND_X + _ZONE, y, _short(node.zone, 9), "soft")
     state = node.state.upper() if node.state == "down" else node.state
-    style = "bad" if node.state == "down" else "move" if node.wish else "soft"
-    yield _text(LEGEND_X + _STATE, y, node.wish or state, style)
+    style = "bad" if node.state == "down" else "move" if node.transition else "soft"
+    yield _text(LEGEND_X + _STATE, y, node.transition or state, style)
     figures: list[tuple[float | None, str]] = [(node.primary, ".1f"), (node.replica, ".1f")]
     figures.append((node.balance, ".0f"))
     for x, (part, form) in zip(_FIGURES, figures, strict=True):
@@ -222,13 +222,14 @@ def _short(text: str, most: int) -> str:
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
-def _notes(picture: Picture) -> Iterator[str]:
+def _notes(diagram: RingDiagram) -> Iterator[str]:
     yield "The outer band shows each partition's primary; inner bands show its other replicas."
-    if picture.per_cell > 1:
-        yield f"Each sector covers {picture.per_cell} partitions and shows the replicas of the first."
-    if any(node.state == "down" for node in picture.nodes.values()):
+    if diagram.per_cell > 1:
+        count = diagram.per_cell
+        yield f"Each sector covers {count} partitions and shows the replicas of the first."
+    if any(node.state == "down" for node in diagram.nodes.values()):
         yield "Hatched: the node is down."
-    if picture.moving:
+    if diagram.moving:
         yield "Marked outside: moving to other nodes."
 
 

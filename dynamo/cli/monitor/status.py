@@ -15,12 +15,12 @@ from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.status import status_json
 from dynamo.admin.survey import (
-    BEGAN_EMPTY,
+    STARTED_EMPTY,
+    STARTED_EMPTY_FIX,
     STATE_STYLES,
-    UNMOUNTED,
     Survey,
     ask_those,
-    runs,
+    describe_versions,
     survey,
 )
 from dynamo.cli.common import show
@@ -61,21 +61,21 @@ def status(shell: Shell) -> None:
     if shell.json:
         shell.emit(status_json(survey, membership, health))
         return
-    _print_twins(shell, survey)
+    _print_duplicates(shell, survey)
     _print_head(shell, survey, membership)
     shell.print(_node_table(survey, membership))
     shell.print()
     if len(survey.versions()) > 1:
-        shell.print(show.text(("Versions differ", "bold"), f": {runs(survey)}."))
+        shell.print(show.text(("Versions differ", "bold"), f": {describe_versions(survey)}."))
         shell.print()
     for finding in settings(facts):
         if finding.level == HEALTHY:
-            shell.print(show.text(f"{finding.what}: {finding.means}."))
+            shell.print(show.text(f"{finding.what}: {finding.effect}."))
             shell.print()
     for name in survey.began_empty:
-        shell.print(show.text((name, "bold"), f" {BEGAN_EMPTY}: {UNMOUNTED}."))
+        shell.print(show.text((name, "bold"), f" {STARTED_EMPTY}: {STARTED_EMPTY_FIX}."))
         shell.print()
-    _print_deleted(shell, survey)
+    _print_tombstones(shell, survey)
     if membership.staged:
         staged = "; ".join(map(describe_change, membership.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
@@ -102,10 +102,10 @@ def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
     shell.print()
 
 
-def _print_twins(shell: Shell, survey: Survey) -> None:
+def _print_duplicates(shell: Shell, survey: Survey) -> None:
     """Warn if the URL points to a duplicate process rather than the real member."""
     seeds = shell.connection.seeds()
-    for duplicate in survey.twins():
+    for duplicate in survey.duplicates():
         if duplicate.address in seeds:
             warning = (
                 f": it uses that name, but the ring's {duplicate.name} is at {duplicate.member}."
@@ -117,9 +117,9 @@ def _print_twins(shell: Shell, survey: Survey) -> None:
             shell.print()
 
 
-def _print_deleted(shell: Shell, survey: Survey) -> None:
+def _print_tombstones(shell: Shell, survey: Survey) -> None:
     """Report tombstones whose purge is blocked, and why."""
-    keys, since_ms, kept = survey.deleted()
+    keys, since_ms, kept = survey.tombstones()
     if keys and kept:
         age = duration_text(time.time() - since_ms / 1000)
         what = plural(keys, "tombstone is", "tombstones are")
@@ -142,10 +142,10 @@ def _agreement(survey: Survey, membership: Membership) -> str:
 
 
 def _node_table(survey: Survey, membership: Membership) -> Any:
-    rows = [_member(survey, membership, name, part) for name, part in survey.shares().items()]
+    rows = [_member_row(survey, membership, name, part) for name, part in survey.shares().items()]
     rows += [
-        _outsider(membership.members[name])
-        for name in membership.outside
+        _unjoined_row(membership.members[name])
+        for name in membership.unjoined
         if name not in survey.ring.nodes
     ]
     columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
@@ -155,7 +155,7 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
     return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
 
 
-def _member(
+def _member_row(
     survey: Survey, membership: Membership, name: str, shares: tuple[float, float]
 ) -> tuple[Any, ...]:
     answer = survey.answers.get(name)
@@ -171,26 +171,26 @@ def _member(
     return (
         name,
         str(survey.ring.nodes[name]),
-        show.text((shown, STATE_STYLES[state]), *_wish_of(membership, name)),
+        show.text((shown, STATE_STYLES[state]), *_transition(membership, name)),
         duration_text(answer["up_ms"] / 1000) if answer and "up_ms" in answer else "–",
         _keys(answer) if answer else "–",
         *(f"{100 * share:.1f} %" for share in shares),
-        _held(answer) if answer else "–",
+        _hints_held(answer) if answer else "–",
     )
 
 
-def _wish_of(membership: Membership, name: str) -> list[tuple[str, str]]:
+def _transition(membership: Membership, name: str) -> list[tuple[str, str]]:
     """Format a node's membership transition and the partitions it has yet to gain and lose."""
-    wish = membership.wish(name)
-    gains, loses = membership.balance_of(name)
-    parts = [(f", {wish}", "bold cyan")] if wish else []
+    transition = membership.transition(name)
+    gains, loses = membership.pending_moves(name)
+    parts = [(f", {transition}", "bold cyan")] if transition else []
     moves = " ".join([*([f"+{gains:,}"] if gains else []), *([f"−{loses:,}"] if loses else [])])
     if moves:
-        parts.append((f" {moves}" if wish else f", {moves}", "cyan"))
+        parts.append((f" {moves}" if transition else f", {moves}", "cyan"))
     return parts
 
 
-def _outsider(member: reports.Member) -> tuple[Any, ...]:
+def _unjoined_row(member: reports.Member) -> tuple[Any, ...]:
     """Return the table row of a node that has not joined the ring."""
     state = member["state"]
     shown = show.text(
@@ -205,7 +205,7 @@ def _keys(answer: reports.Status) -> str:
     return f"{answer['keys']:,}{'+' if answer.get('counting') else ''}"
 
 
-def _held(answer: reports.Status) -> str:
+def _hints_held(answer: reports.Status) -> str:
     held = [f"{count:,} → {hint_target}" for hint_target, count in answer["hints"].items() if count]
     return ", ".join(held) or "–"
 
@@ -225,7 +225,7 @@ def _next_step(membership: Membership) -> str:
     """Suggest the next command for a healthy ring."""
     if membership.staged:
         return suggest.command("cluster plan")
-    running = [name for name in membership.outside if membership.members[name]["state"] == "up"]
+    running = [name for name in membership.unjoined if membership.members[name]["state"] == "up"]
     return suggest.command("cluster join", running[0]) if running else ""
 
 

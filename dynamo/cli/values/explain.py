@@ -11,7 +11,7 @@ from typing import Any
 from dynamo.admin import key_view, suggest
 from dynamo.admin.buckets import properties_json
 from dynamo.admin.explain import decoded, inspect, next_step, notes, role
-from dynamo.admin.key_view import Holding, KeyView, Value
+from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import key_placement
 from dynamo.admin.survey import STATE_STYLES, survey
 from dynamo.cli.common import exits, show
@@ -70,7 +70,7 @@ def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any
         "headline": key_view.headline(view),
         **where,
         "values": [_value_json(view, value) for value in view.values],
-        "nodes": [_holding_json(view, holding) for holding in view.holdings],
+        "nodes": [_version_json(view, version) for version in view.versions],
         "hints": [
             {"held_by": hint.held_by, "for": hint.hint_target, "since_ms": hint.since_ms}
             for hint in view.hints
@@ -90,11 +90,12 @@ def _tombstone_json(view: KeyView) -> dict[str, Any] | None:
 def _value_json(view: KeyView, value: Value) -> dict[str, Any]:
     return {
         "number": value.number,
-        "value": value_json(decoded(value)) if not (value.tombstone or value.cut) else None,
+        "value": value_json(decoded(value)) if not (value.tombstone or value.truncated) else None,
         "bytes": value.size,
         "deleted": value.tombstone,
         "dots": [
-            {"actor": actor, "n": n, "node": view.minters.get(actor)} for actor, n in value.dots
+            {"actor": actor, "n": n, "node": view.coordinators.get(actor)}
+            for actor, n in value.dots
         ],
         "put_id": value.put_id,
         "stamp_ms": value.stamp_ms,
@@ -102,18 +103,18 @@ def _value_json(view: KeyView, value: Value) -> dict[str, Any]:
     }
 
 
-def _holding_json(view: KeyView, holding: Holding) -> dict[str, Any]:
+def _version_json(view: KeyView, version: NodeVersion) -> dict[str, Any]:
     return {
-        "name": holding.name,
-        "role": holding.role or "none",
-        "state": holding.state,
-        "answers": holding.answered,
-        "synced": holding.synced,
-        "digest": holding.digest or None,
-        "clock": holding.clock,
-        "current": holding.current,
-        "has": [value.put_id for value in holding.has],
-        "lacks": [value.put_id for value in holding.lacks] if holding.answered else None,
+        "name": version.name,
+        "role": version.role or "none",
+        "state": version.state,
+        "answers": version.responded,
+        "synced": version.synced,
+        "digest": version.digest or None,
+        "clock": version.clock,
+        "current": version.current,
+        "has": [value.put_id for value in version.has],
+        "lacks": [value.put_id for value in version.lacks] if version.responded else None,
     }
 
 
@@ -129,7 +130,7 @@ def draw(
     sides: list[list[str]],
 ) -> None:
     """Print the summary, placement, replicas, values, explanation and suggested next command."""
-    calm = all(holding.current for holding in view.holdings if holding.is_owner)
+    calm = all(version.current for version in view.versions if version.is_replica)
     style = "bold green" if calm and len(view.values) < 2 else "bold yellow"
     shell.print(show.text((entry_text(shell.group, key), "bold")))
     shell.print(show.text((key_view.headline(view), style)))
@@ -143,7 +144,7 @@ def draw(
         )
     )
     shell.print()
-    shell.print(_copies(view))
+    shell.print(_node_table(view))
     if view.values:
         shell.print()
         shell.print(_values(view))
@@ -154,59 +155,59 @@ def draw(
     shell.say(f"\nNext: {next_step(view, suggest.key(key), bucket=bucket)}")
 
 
-def _copies(view: KeyView) -> Any:
+def _node_table(view: KeyView) -> Any:
     rows = []
-    for holding in view.holdings:
-        if not holding.role and not holding.answered:
+    for version in view.versions:
+        if not version.role and not version.responded:
             continue
-        if not holding.role and not _would_be_fallback(view, holding):
+        if not version.role and not _would_be_fallback(view, version):
             continue
-        state = holding.state.upper() if holding.state == "down" else holding.state
+        state = version.state.upper() if version.state == "down" else version.state
         rows.append(
             (
-                holding.name,
-                role(holding),
-                show.text((state, STATE_STYLES[holding.state])),
-                _holds(view, holding),
-                holding.digest[:8] or "–",
-                _clock(view, holding),
+                version.name,
+                role(version),
+                show.text((state, STATE_STYLES[version.state])),
+                _holds(view, version),
+                version.digest[:8] or "–",
+                _clock(view, version),
             )
         )
     return show.table(("NODE", "ROLE", "STATE", "HOLDS", "DIGEST", "VERSION"), rows)
 
 
-def _would_be_fallback(view: KeyView, holding: Holding) -> bool:
+def _would_be_fallback(view: KeyView, version: NodeVersion) -> bool:
     """Whether this node is the first live fallback while a replica is down."""
     if all(view.states[name] != "down" for name in view.owners):
         return False
     up = [name for name in view.fallbacks if view.states[name] == "up"]
-    return up[:1] == [holding.name] and not any(hint.held_by == holding.name for hint in view.hints)
+    return up[:1] == [version.name] and not any(hint.held_by == version.name for hint in view.hints)
 
 
-def _holds(view: KeyView, holding: Holding) -> Any:
-    if not holding.answered:
+def _holds(view: KeyView, version: NodeVersion) -> Any:
+    if not version.responded:
         return show.text(("no response", "red"))
-    if holding.corrupt:
+    if version.corrupt:
         return show.text(("corrupt, quarantined", "red"))
-    if not view.values and not holding.superseded:
+    if not view.values and not version.superseded:
         return "–"
     parts: list[str | tuple[str, str]] = []
-    if holding.has:
-        parts.append((key_view.numbers(holding.has), "green"))
-    if holding.lacks and (holding.is_owner or holding.clock):
-        lacking = key_view.numbers(holding.lacks)
+    if version.has:
+        parts.append((key_view.numbers(version.has), "green"))
+    if version.lacks and (version.is_replica or version.clock):
+        lacking = key_view.numbers(version.lacks)
         parts.append((f"{', ' if parts else ''}not {lacking}", "yellow"))
-    if holding.superseded:
-        old = plural(holding.superseded, "old value")
+    if version.superseded:
+        old = plural(version.superseded, "old value")
         parts.append((f"{', ' if parts else ''}{old}", "yellow"))
     return show.text(*parts) if parts else "–"
 
 
-def _clock(view: KeyView, holding: Holding) -> str:
+def _clock(view: KeyView, version: NodeVersion) -> str:
     """Format a node's vector clock, with the actors of the current values first."""
     latest = [actor for value in view.values for actor, _ in value.dots]
     ordered = sorted(
-        holding.clock.items(),
+        version.clock.items(),
         key=lambda dot: (latest.index(dot[0]) if dot[0] in latest else len(latest), dot),
     )
     shown = [key_view.dot_text(view, dot) for dot in ordered[:CLOCK_DOTS_MAX]]
@@ -243,7 +244,7 @@ def _expiry(value: Value, now_s: float) -> str:
 def _value_text(value: Value) -> Any:
     if value.tombstone:
         return show.text(("deleted", "italic"))
-    if value.cut:
+    if value.truncated:
         return show.text((f"{size_text(value.size)}, not shown", "italic"))
     text = value_text(decoded(value), VALUE_CHARS)
     return text if value.number else show.text(f"{text} ", ("expired", "italic"))
