@@ -78,7 +78,7 @@ def demo(
         raise click.UsageError("--port requires --web")
     if web:
         require("dynamo demo --web")
-    from dynamo.demo import play
+    from dynamo.demo import run
     from dynamo.demo.records import load
 
     loaded = load(records)
@@ -86,17 +86,17 @@ def demo(
         os.environ.pop("DYNAMO_KEY", None)  # the demo's ring has no authentication
         shell.say("Starting five nodes ...")
         wait = partial(announce_and_wait, shell)
-        passed, summary = play.web(loaded, path, _program(), port or 0, wait)
+        passed, summary = run.web(loaded, path, _program(), port or 0, wait)
         shell.say(summary)
         return exits.OK if passed else exits.FAILED
     if script or shell.json or not _terminal():
         timeout = CONVERGE_S if shell.timeout is None else shell.timeout
-        passed, results = play.script(loaded, path, timeout, None if shell.json else shell.print)
+        passed, results = run.script(loaded, path, timeout, None if shell.json else shell.print)
         if shell.json:
             shell.emit(results)
         return exits.OK if passed else exits.FAILED
     shell.print("Starting five nodes ...")
-    passed, summary = play.live(loaded, path, _program())
+    passed, summary = run.live(loaded, path, _program())
     shell.print(summary)
     return exits.OK if passed else exits.FAILED
 

@@ -1,7 +1,7 @@
 """`dynamo demo`: kill a node and partition the network, then verify that no write was lost.
 
-Start with `stage` (five nodes and their faults) and `traffic` (the verified background load).
+Start with `ring` (five nodes and their faults) and `traffic` (the verified background load).
 `script` runs the scenario with plain text output; `live`, `scene` and `view` run it interactively.
 `tour` connects `live` to the web console.
-`play` handles setup and cleanup, `keys` and `signals` handle input, and `records` loads the data.
+`run` handles setup and cleanup, `keys` and `signals` handle input, and `records` loads the data.
 """

@@ -21,30 +21,38 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.demo import scene as sc
 from dynamo.demo.records import LICENCE
-from dynamo.demo.scene import Event, NodeScene, Scene
-from dynamo.demo.stage import CART, SIDES, Cannot, Stage, State, listed, words
+from dynamo.demo.ring import (
+    CART,
+    SIDES,
+    ActionUnavailable,
+    DemoRing,
+    StatusReply,
+    cart_text,
+    names_text,
+)
+from dynamo.demo.scene import Event, NodeDisplay, Scene
 from dynamo.embedded.layout import LOCAL
 
 EVENTS_MAX = 200
 WAITING_MAX = 3  # queued actions
 WATCH_EVERY_S = 0.5
-COMPARE_S = 2.0
+CONVERGENCE_POLL_S = 2.0
 DRAWN_S = 0.03
 SIDE_NAMES = ("A", "B")
 QUIT = "q"
 
 
-class Director:
+class DemoController:
     """Handles key presses and produces scenes. A context manager that owns its threads."""
 
-    def __init__(self, stage: Stage, program: str) -> None:
+    def __init__(self, demo_ring: DemoRing, program: str) -> None:
         self.over = threading.Event()
-        self._stage = stage
+        self._demo_ring = demo_ring
         self._program = program
         self._began = time.monotonic()
-        self._acts: dict[str, tuple[str, Callable[[], None]]] = {
+        self._actions: dict[str, tuple[str, Callable[[], None]]] = {
             "k": ("Killing a node", self._kill),
-            "r": ("Restarting nodes", self._revive),
+            "r": ("Restarting nodes", self._restart),
             "p": ("Partitioning the network and writing on both sides", self._split),
             "h": ("Healing the network", self._heal),
             "w": ("Toggling the load", self._switch),
@@ -54,28 +62,28 @@ class Director:
             "write": ("Writing on both sides", self._write_sides),
             "resolve": ("Merging the siblings", self._resolve),
         }
-        self._asked: queue.Queue[str] = queue.Queue(WAITING_MAX)
+        self._pending: queue.Queue[str] = queue.Queue(WAITING_MAX)
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._states: dict[str, State] = {}
+        self._states: dict[str, StatusReply] = {}
         self._starting: tuple[str, ...] = ()
         self._busy = ""
         self._died_at: dict[str, float] = {}
-        self._unsettled = threading.Event()
-        self._troubles = 0  # faults injected; a new fault invalidates a convergence check
+        self._diverged = threading.Event()
+        self._faults = 0  # faults injected; a new fault invalidates a convergence check
         self._lock = threading.Lock()
-        self._trouble_over_at = 0.0
-        self._undecided = self._shown = False
+        self._fault_ended_at = 0.0
+        self._has_siblings = self._shown = False
         self._cart: tuple[str, ...] = ()
         self._cart_note = ""
         self._checked, self._lost = "", 0
         self._done: frozenset[str] = frozenset()
         self._threads = [
             threading.Thread(target=self._guarded, args=(body,), daemon=True)
-            for body in (self._load, self._work, self._watch, self._compare)
+            for body in (self._load, self._work, self._watch, self._await_convergence)
         ]
 
     def __enter__(self) -> Self:
-        self._tell("5 nodes are up, each with its own process and data directory.")
+        self._add_event("5 nodes are up, each with its own process and data directory.")
         for thread in self._threads:
             thread.start()
         return self
@@ -87,7 +95,7 @@ class Director:
         trace: TracebackType | None,
     ) -> None:
         self.over.set()
-        self._unsettled.set()
+        self._diverged.set()
         # Wait for the current action, so that a node it starts is not left running.
         for thread in self._threads:
             thread.join()
@@ -98,23 +106,23 @@ class Director:
         """Queue the action for a key press, without blocking."""
         if key == QUIT:
             self.over.set()
-        elif key in self._acts:
+        elif key in self._actions:
             try:
-                self._asked.put_nowait(key)
-                self._busy = self._busy or self._acts[key][0]  # immediate feedback
+                self._pending.put_nowait(key)
+                self._busy = self._busy or self._actions[key][0]  # immediate feedback
             except queue.Full:
-                self._tell("Key press ignored: earlier actions are still running.")
+                self._add_event("Key press ignored: earlier actions are still running.")
 
     def scene(self) -> Scene:
         """Return a snapshot of the current state."""
-        stage, traffic = self._stage, self._stage.traffic
+        demo_ring, traffic = self._demo_ring, self._demo_ring.traffic
         return Scene(
             elapsed_s=time.monotonic() - self._began,
-            nodes=tuple(self._node(name) for name in stage.addresses),
-            owners=tuple(stage.owners),
+            nodes=tuple(self._node(name) for name in demo_ring.addresses),
+            owners=tuple(demo_ring.owners),
             cart_partition=_partition_of(CART),
-            loaded=stage.loaded,
-            records=len(stage.records.cities),
+            loaded=demo_ring.loaded,
+            records=len(demo_ring.records.cities),
             load_on=traffic.on,
             writes=traffic.writes.rate(),
             reads=traffic.reads.rate(),
@@ -122,19 +130,19 @@ class Director:
             checked=self._checked,
             cart=self._cart,
             cart_note=self._cart_note,
-            undecided=self._undecided,
+            has_siblings=self._has_siblings,
             shown=self._shown,
-            settled=not self._unsettled.is_set(),
+            settled=not self._diverged.is_set(),
             busy=self._busy,
             done=self._done,
             events=tuple(self._events),
-            url=stage.url,
+            url=demo_ring.url,
             program=self._program,
         )
 
-    def last_words(self, path: Path | None) -> tuple[bool, str]:
+    def summary(self, path: Path | None) -> tuple[bool, str]:
         """Return whether all checks passed, and the summary to print on exit."""
-        counts = self._stage.traffic.counts()
+        counts = self._demo_ring.traffic.counts()
         passed = not counts.wrong and not self._lost
         text = f"{counts.writes:,} writes were acknowledged; " + (
             "no verified write was lost." if passed else "SOME WERE LOST."
@@ -143,24 +151,24 @@ class Director:
             return passed, f"{text} The nodes were stopped and their data deleted."
         return passed, f"{text} To reopen this ring, run: {self._program} demo --path {path}"
 
-    def _node(self, name: str) -> NodeScene:
+    def _node(self, name: str) -> NodeDisplay:
         states = self._states
-        owed = sum(state["hints"].get(name, 0) for state in states.values())
-        side = next((n for n, names in enumerate(self._stage.sides) if name in names), -1)
+        hints_pending = sum(state["hints"].get(name, 0) for state in states.values())
+        side = next((n for n, names in enumerate(self._demo_ring.sides) if name in names), -1)
         if name in self._starting:
-            return NodeScene(name, sc.STARTING, owed=owed, side=side)
-        if name in self._stage.down:
+            return NodeDisplay(name, sc.STARTING, hints_pending=hints_pending, side=side)
+        if name in self._demo_ring.down:
             dead_s = time.monotonic() - self._died_at.get(name, time.monotonic())
-            return NodeScene(name, sc.KILLED, dead_s, owed=owed)
+            return NodeDisplay(name, sc.KILLED, dead_s, hints_pending=hints_pending)
         mine = states.get(name)
         if mine is None:
-            return NodeScene(name, sc.SILENT, owed=owed, side=side)
-        behind = side < 0 and (owed > 0 or not mine["ready"]) and self._unsettled.is_set()
+            return NodeDisplay(name, sc.SILENT, hints_pending=hints_pending, side=side)
+        behind = side < 0 and (hints_pending > 0 or not mine["ready"]) and self._diverged.is_set()
         state = sc.BEHIND if behind else sc.UP
-        return NodeScene(name, state, None, mine["keys"], owed, mine["hints"], side)
+        return NodeDisplay(name, state, None, mine["keys"], hints_pending, mine["hints"], side)
 
-    def _tell(self, text: str, mood: str = sc.PLAIN) -> None:
-        self._events.append(Event(time.monotonic() - self._began, text, mood))
+    def _add_event(self, text: str, tone: str = sc.PLAIN) -> None:
+        self._events.append(Event(time.monotonic() - self._began, text, tone))
 
     # --- the threads ----------------------------------------------------------------------------
 
@@ -173,30 +181,32 @@ class Director:
             except Exception as error:
                 if self.over.is_set():
                     return
-                self._tell(_first_line(error), sc.PLAIN if isinstance(error, Cannot) else sc.BAD)
+                self._add_event(
+                    _first_line(error), sc.PLAIN if isinstance(error, ActionUnavailable) else sc.BAD
+                )
                 self.over.wait(0.2)
 
     def _load(self) -> bool:
-        stage = self._stage
+        demo_ring = self._demo_ring
         began = time.monotonic()
-        stage.load(self._check_over)
+        demo_ring.load(self._check_over)
         took = time.monotonic() - began
-        self._tell(f"{stage.loaded:,} cities loaded in {took:.1f} s ({LICENCE}).", sc.GOOD)
+        self._add_event(f"{demo_ring.loaded:,} cities loaded in {took:.1f} s ({LICENCE}).", sc.GOOD)
         self._show_cart()
-        stage.traffic.switch(True)
-        self._tell("Reads and writes are now running in the background.")
+        demo_ring.traffic.switch(True)
+        self._add_event("Reads and writes are now running in the background.")
         return False
 
     def _check_over(self, loaded: int) -> None:
         if self.over.is_set():
-            raise Cannot("loading was cancelled")
+            raise ActionUnavailable("loading was cancelled")
 
     def _work(self) -> bool:
         try:
-            key = self._asked.get(timeout=0.1)
+            key = self._pending.get(timeout=0.1)
         except queue.Empty:
             return True
-        self._busy, act = self._acts[key]
+        self._busy, act = self._actions[key]
         # Let the screen update first: starting a process blocks all threads.
         self.over.wait(DRAWN_S)
         try:
@@ -206,75 +216,75 @@ class Director:
         return True
 
     def _watch(self) -> bool:
-        self._states = self._stage.ask()
+        self._states = self._demo_ring.statuses()
         return not self.over.wait(WATCH_EVERY_S)
 
-    def _compare(self) -> bool:
+    def _await_convergence(self) -> bool:
         """After a fault, wait for convergence and then verify the writes."""
-        stage = self._stage
-        if not self._unsettled.wait(0.2) or self.over.is_set():
+        demo_ring = self._demo_ring
+        if not self._diverged.wait(0.2) or self.over.is_set():
             return True
-        troubles = self._troubles
-        if stage.down or stage.sides or self._starting:
+        faults = self._faults
+        if demo_ring.down or demo_ring.sides or self._starting:
             self.over.wait(0.1)  # replicas cannot converge until the fault ends
             return True
         try:
-            stage.wait_equal(COMPARE_S)
+            demo_ring.wait_converged(CONVERGENCE_POLL_S)
         except NotConverged:
             return True
         with self._lock:
-            if troubles != self._troubles:
+            if faults != self._faults:
                 return True
-            self._unsettled.clear()
-        took = time.monotonic() - self._trouble_over_at
-        self._tell(f"Replicas converged in {took:.1f} s; no hints are pending.", sc.GOOD)
-        self._verify(troubles)
+            self._diverged.clear()
+        took = time.monotonic() - self._fault_ended_at
+        self._add_event(f"Replicas converged in {took:.1f} s; no hints are pending.", sc.GOOD)
+        self._verify(faults)
         return True
 
-    def _unsettle(self) -> None:
+    def _record_fault(self) -> None:
         with self._lock:
-            self._troubles += 1
-            self._unsettled.set()
+            self._faults += 1
+            self._diverged.set()
 
-    def _verify(self, troubles: int) -> None:
+    def _verify(self, faults: int) -> None:
         """Read back all writes. If a new fault interrupts this, it is repeated after that fault."""
         try:
-            verdict = self._stage.traffic.verify(self._stage.kv)
+            verdict = self._demo_ring.traffic.verify(self._demo_ring.kv)
         except DynamoError:
-            if troubles == self._troubles:
+            if faults == self._faults:
                 raise
             return
-        if not verdict.keys or troubles != self._troubles:
+        if not verdict.keys or faults != self._faults:
             return
         if verdict.lost:
             self._checked, self._lost = "", self._lost + len(verdict.lost)
-            self._tell(
+            self._add_event(
                 f"LOST: {len(verdict.lost):,} of {verdict.keys:,} acknowledged writes.", sc.BAD
             )
         else:
             self._checked = f"{verdict.keys:,} keys verified"
-            self._tell(
+            self._add_event(
                 f"Verified {verdict.keys:,} keys on 3 replicas: no acknowledged write is lost.",
                 sc.GOOD,
             )
 
-    # --- the acts, in the worker ----------------------------------------------------------------
+    # --- actions, in the worker -----------------------------------------------------------------
 
     def _kill(self) -> None:
-        self._unsettle()
-        name = self._stage.kill()
+        self._record_fault()
+        name = self._demo_ring.kill()
         self._died_at[name] = time.monotonic()
-        self._tell(f"{name} was killed with kill -9. Other nodes store hints for it.", sc.BAD)
+        self._add_event(f"{name} was killed with kill -9. Other nodes store hints for it.", sc.BAD)
 
-    def _revive(self) -> None:
-        stage = self._stage
-        self._starting = stage.down
-        self._trouble_over_at = time.monotonic()
+    def _restart(self) -> None:
+        demo_ring = self._demo_ring
+        self._starting = demo_ring.down
+        self._fault_ended_at = time.monotonic()
         try:
-            names = stage.revive()
+            names = demo_ring.restart()
         finally:
             self._starting = ()
-        self._tell(f"{listed(names)} restarted. Hinted handoff is in progress.")
+        self._add_event(f"{names_text(names)} restarted. Hinted handoff is in progress.")
         self._done |= {"kill"}
 
     def _split(self) -> None:
@@ -282,60 +292,64 @@ class Director:
         self._write_sides()
 
     def _partition(self) -> None:
-        self._unsettle()
-        self._stage.partition()
-        self._unsettle()  # the replicas may have been found equal just before the fault began
+        self._record_fault()
+        self._demo_ring.partition()
+        self._record_fault()  # the replicas may have been found equal just before the fault began
         shown = "  |  ".join(
             f"{name}: {' '.join(names)}" for name, names in zip(SIDE_NAMES, SIDES, strict=True)
         )
-        self._tell(f"The network is partitioned. {shown}", sc.BAD)
+        self._add_event(f"The network is partitioned. {shown}", sc.BAD)
 
     def _write_sides(self) -> None:
-        sides = self._stage.write_sides()
-        self._undecided, self._shown = True, False
+        sides = self._demo_ring.write_sides()
+        self._has_siblings, self._shown = True, False
         for name, side in zip(SIDE_NAMES, sides, strict=True):
-            kept = listed(side.acked_by)
-            self._tell(f"Side {name} wrote {CART} = {words(side.value)} to {kept}.")
-        self._cart = tuple(words(side.value) for side in sides)
+            kept = names_text(side.acked_by)
+            self._add_event(f"Side {name} wrote {CART} = {cart_text(side.value)} to {kept}.")
+        self._cart = tuple(cart_text(side.value) for side in sides)
         self._cart_note = "side A  |  side B"  # in the order of the values
         self._done |= {"split"}
 
     def _heal(self) -> None:
-        self._trouble_over_at = time.monotonic()
-        self._stage.heal()
-        self._tell("The network has recovered, and the replicas are syncing.")
+        self._fault_ended_at = time.monotonic()
+        self._demo_ring.heal()
+        self._add_event("The network has recovered, and the replicas are syncing.")
 
     def _switch(self) -> None:
-        traffic = self._stage.traffic
+        traffic = self._demo_ring.traffic
         traffic.switch(not traffic.on)
-        self._tell(f"Reads and writes {'resumed' if traffic.on else 'paused'}.")
+        self._add_event(f"Reads and writes {'resumed' if traffic.on else 'paused'}.")
 
     def _siblings(self) -> None:
-        if self._stage.sides:
-            raise Cannot("Each side sees only its own value. Press h to heal the network.")
-        if self._shown and self._undecided:
+        if self._demo_ring.sides:
+            raise ActionUnavailable(
+                "Each side sees only its own value. Press h to heal the network."
+            )
+        if self._shown and self._has_siblings:
             self._resolve()
             return
         several = self._show_cart()
-        self._undecided = self._shown = several
+        self._has_siblings = self._shown = several
         if several:
-            self._tell(f"{CART} has {len(self._cart)} values, because the writes were concurrent.")
+            self._add_event(
+                f"{CART} has {len(self._cart)} values, because the writes were concurrent."
+            )
         else:
-            self._tell(f"{CART} has one value." if self._cart else f"{CART} has no value yet.")
+            self._add_event(f"{CART} has one value." if self._cart else f"{CART} has no value yet.")
 
     def _resolve(self) -> None:
         try:
-            merged = self._stage.resolve()
-        except Cannot:  # another client has resolved them
-            self._undecided = self._shown = False
+            merged = self._demo_ring.resolve()
+        except ActionUnavailable:  # another client has resolved them
+            self._has_siblings = self._shown = False
             raise
-        self._undecided = self._shown = False
+        self._has_siblings = self._shown = False
         self._show_cart()
-        self._tell(f"Merged the siblings: {words(merged)}.", sc.GOOD)
+        self._add_event(f"Merged the siblings: {cart_text(merged)}.", sc.GOOD)
 
     def _show_cart(self) -> bool:
-        values = self._stage.cart()
-        self._cart = tuple(words(value) for value in values)
+        values = self._demo_ring.cart()
+        self._cart = tuple(cart_text(value) for value in values)
         several = len(values) > 1
         self._cart_note = "siblings" if several else ""
         return several

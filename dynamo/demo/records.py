@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 SHIPPED = 400
 # Default number of records, if available. They load in a few seconds on a busy machine.
-USUAL = 10_000
+DEFAULT_COUNT = 10_000
 LICENCE = "GeoNames, CC BY 4.0"
 _FILE = "cities.tsv"
 _HEADER = """\
@@ -42,8 +42,8 @@ class Records(NamedTuple):
 
 
 def load(count: int | None = None) -> Records:
-    """Return up to `count` of the largest cities. The default is `USUAL`."""
-    wanted = USUAL if count is None else count
+    """Return up to `count` of the largest cities. The default is `DEFAULT_COUNT`."""
+    wanted = DEFAULT_COUNT if count is None else count
     if wanted > SHIPPED:
         try:
             rows = _from_package(wanted)

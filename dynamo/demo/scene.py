@@ -14,22 +14,24 @@ UP, STARTING, BEHIND, SILENT, KILLED = "up", "starting", "catching up", "no resp
 PLAIN, GOOD, BAD = "", "good", "bad"
 
 
-class NodeScene(NamedTuple):
-    """A node's state. `owed` counts hints for it; `keeps` counts hints it stores, by target."""
+class NodeDisplay(NamedTuple):
+    """A node's state. `hints_pending` counts hints for it; `hints_held` counts hints it stores, by
+    target.
+    """
 
     name: str
     state: str = UP
     for_s: float | None = None  # how long it has been dead
     keys: int | None = None
-    owed: int = 0
-    keeps: dict[str, int] = {}  # noqa: RUF012 - never changed
+    hints_pending: int = 0
+    hints_held: dict[str, int] = {}  # noqa: RUF012 - never changed
     side: int = -1  # of a partition; -1: there is none
 
 
 class Event(NamedTuple):
     at_s: float
     text: str
-    mood: str = PLAIN
+    tone: str = PLAIN
 
 
 class Advice(NamedTuple):
@@ -44,7 +46,7 @@ class Scene:
     """A snapshot of the demo. `done` holds the completed steps: "kill" and "split"."""
 
     elapsed_s: float = 0.0
-    nodes: tuple[NodeScene, ...] = ()
+    nodes: tuple[NodeDisplay, ...] = ()
     owners: tuple[tuple[str, ...], ...] = ()
     cart_partition: int = -1
     loaded: int = 0
@@ -56,7 +58,7 @@ class Scene:
     checked: str = ""
     cart: tuple[str, ...] = ()
     cart_note: str = ""
-    undecided: bool = False  # the cart has unresolved siblings
+    has_siblings: bool = False  # the cart has unresolved siblings
     shown: bool = False  # the user has seen all values of the cart
     settled: bool = True  # the replicas have converged
     busy: str = ""
@@ -75,7 +77,7 @@ class Scene:
 
     @property
     def hints(self) -> int:
-        return sum(node.owed for node in self.nodes)
+        return sum(node.hints_pending for node in self.nodes)
 
 
 def advice(scene: Scene) -> Advice:
@@ -84,10 +86,10 @@ def advice(scene: Scene) -> Advice:
         return Advice("", f"{scene.busy} ...")
     if scene.loaded < scene.records and not scene.down and not scene.split:
         return Advice("", "Cities are being loaded. Each is stored on 3 of the 5 nodes.")
-    return _trouble(scene) or _after(scene) or _next_act(scene)
+    return _during_fault(scene) or _during_recovery(scene) or _next_action(scene)
 
 
-def _trouble(scene: Scene) -> Advice | None:
+def _during_fault(scene: Scene) -> Advice | None:
     """Return advice for an active fault, if there is one."""
     if scene.split:
         return Advice(
@@ -107,18 +109,18 @@ def _trouble(scene: Scene) -> Advice | None:
     return None
 
 
-def _after(scene: Scene) -> Advice | None:
+def _during_recovery(scene: Scene) -> Advice | None:
     """Return advice for the recovery after a fault, if it is unfinished."""
     if not scene.settled:
         return Advice("", "Hints are being delivered, and the replicas are syncing.")
-    if scene.undecided and not scene.shown:
+    if scene.has_siblings and not scene.shown:
         return Advice("s", "Both sides changed cart:7 concurrently. Read it now.")
-    if scene.undecided:
+    if scene.has_siblings:
         return Advice("s", "Both values were kept as siblings. Merge them into one cart.")
     return None
 
 
-def _next_act(scene: Scene) -> Advice:
+def _next_action(scene: Scene) -> Advice:
     if not scene.load_on:
         return Advice("w", "Reads and writes are paused. Resume them to test faults under load.")
     if "kill" not in scene.done:

@@ -17,7 +17,7 @@ from types import FrameType, TracebackType
 from typing import Any, Self
 
 STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-PATIENCE = 2  # signals deferred while nodes are starting
+DEFERRED_MAX = 2  # signals deferred while nodes are starting
 
 
 class Stops:
@@ -62,7 +62,7 @@ class Stops:
             signal.signal(number, handler)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
-        if self._holding and len(self._noted) < PATIENCE:
+        if self._holding and len(self._noted) < DEFERRED_MAX:
             self._noted.append(number)
         else:
             _raise(number)

@@ -1,4 +1,4 @@
-"""The buttons and explanations of `dynamo demo --web`. `live.Director` performs the actions."""
+"""The buttons and explanations of `dynamo demo --web`. `live` performs the actions."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import time
 from typing import NamedTuple
 
 from dynamo.console.timeline import Event
-from dynamo.demo.live import Director
+from dynamo.demo.live import DemoController
+from dynamo.demo.ring import CART, NODES, NODES_UP_MIN, SIDES, names_text
 from dynamo.demo.scene import Scene
-from dynamo.demo.stage import CART, LEFT_ALONE, NODES, SIDES, listed
 from dynamo.web.responses import HttpError
 
 # Action -> the button's label, and the director's command.
@@ -37,13 +37,13 @@ def blocker(scene: Scene, action: str) -> str:
     rules = (
         (ACTIONS, not scene.load_on, "The data is still loading."),
         (ACTIONS, scene.busy, "Another action is in progress."),
-        (["kill"], NODES - down <= LEFT_ALONE, "Writes need the last two nodes."),
+        (["kill"], NODES - down <= NODES_UP_MIN, "Writes need the last two nodes."),
         (["restart"], not down, "All nodes are up."),
         (["partition"], scene.split, "The network is already partitioned."),
         (["write", "heal"], not scene.split, "The network is not partitioned."),
-        (["write"], scene.undecided, "Both sides have already written."),
-        (["partition"], scene.undecided, "Resolve the conflict first."),
-        (["resolve"], not scene.undecided, "There is no conflict."),
+        (["write"], scene.has_siblings, "Both sides have already written."),
+        (["partition"], scene.has_siblings, "Resolve the conflict first."),
+        (["resolve"], not scene.has_siblings, "There is no conflict."),
         (["resolve"], scene.split, "Heal the network first."),
         (["partition", "write"], down > 1, "Restart the nodes first."),
         (["resolve"], not scene.settled, "The replicas have not converged yet."),
@@ -62,11 +62,11 @@ def _during_fault(scene: Scene) -> Step | None:
     if len(scene.down) > 1:
         return Step(
             "restart",
-            f"{listed(scene.down)} are down",
+            f"{names_text(scene.down)} are down",
             "A write needs any two connected nodes. A read needs two of the key's three replicas, "
             "so some reads now fail.",
         )
-    if scene.split and scene.undecided:
+    if scene.split and scene.has_siblings:
         return Step(
             "heal",
             "Both sides accepted a write",
@@ -98,7 +98,7 @@ def _between_faults(scene: Scene) -> Step:
             "Hinted handoff delivers the missed writes, and anti-entropy repairs any that remain. "
             "The demo then reads back every key that it has written.",
         )
-    if scene.undecided:
+    if scene.has_siblings:
         return Step(
             "resolve",
             "Both writes were kept, as siblings",
@@ -128,15 +128,15 @@ def _between_faults(scene: Scene) -> Step:
 
 
 class Tour:
-    """Connects the console to a director."""
+    """Connects the console to a `DemoController`."""
 
-    def __init__(self, director: Director) -> None:
-        self._director = director
-        self._started_s = time.time() - director.scene().elapsed_s
+    def __init__(self, controller: DemoController) -> None:
+        self._controller = controller
+        self._started_s = time.time() - controller.scene().elapsed_s
         self._lock = threading.Lock()
 
     def state(self) -> dict[str, object]:
-        scene = self._director.scene()
+        scene = self._controller.scene()
         return {
             "step": step(scene)._asdict(),
             "actions": [
@@ -153,14 +153,14 @@ class Tour:
         }
 
     def events(self) -> list[Event]:
-        events = self._director.scene().events
-        return [Event(self._started_s + x.at_s, x.mood or "info", x.text) for x in events]
+        events = self._controller.scene().events
+        return [Event(self._started_s + x.at_s, x.tone or "info", x.text) for x in events]
 
     def start(self, action: str) -> None:
         """Start an action without waiting for it."""
         if action not in ACTIONS:
             raise HttpError(404, f"unknown action; available: {', '.join(ACTIONS)}")
         with self._lock:
-            if why := blocker(self._director.scene(), action):
+            if why := blocker(self._controller.scene(), action):
                 raise HttpError(409, why)
-            self._director.press(ACTIONS[action][1])
+            self._controller.press(ACTIONS[action][1])

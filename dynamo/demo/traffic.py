@@ -1,8 +1,8 @@
 """Background load that records its writes so that they can be verified.
 
-Writer threads store numbered visits to cities, and reader threads read visits and cities. `Book`
-tracks each key's last acknowledged and last attempted visit. A stored visit must lie between the
-two: a lower number is a lost write, and any other value was never written.
+Writer threads store numbered visits to cities, and reader threads read visits and cities.
+`WriteLog` tracks each key's last acknowledged and last attempted visit. A stored visit must lie
+between the two: a lower number is a lost write, and any other value was never written.
 
 Keys are reused, so the demo can run for hours. Each key has one writer thread. Writers share a
 client that never reads, because a stale read during a network partition would turn the next put
@@ -79,7 +79,7 @@ class Counts(NamedTuple):
     writes: int = 0  # acknowledged
     reads: int = 0
     failed: int = 0  # calls that raised; a failed write may still have been applied
-    older: int = 0  # stale reads
+    stale: int = 0  # stale reads
     wrong: int = 0  # reads of a value that was never written; must be 0
 
     def since(self, earlier: Counts) -> Counts:
@@ -89,7 +89,7 @@ class Counts(NamedTuple):
 NOTHING = Counts()
 
 
-class Verdict(NamedTuple):
+class Verification(NamedTuple):
     """The result of reading back every written key."""
 
     keys: int
@@ -100,7 +100,7 @@ class Verdict(NamedTuple):
         return self.keys - len(self.lost)
 
 
-class Book:
+class WriteLog:
     """The last acknowledged and last attempted visit of each key, or -1 if there is none."""
 
     def __init__(self) -> None:
@@ -123,7 +123,7 @@ class Traffic:
 
     def __init__(self, ring: Ring, cities: Mapping[str, City]) -> None:
         self.writes, self.reads = Meter(), Meter()
-        self.book = Book()
+        self.write_log = WriteLog()
         self.error = ""  # the latest failure, in words
         self._cities = cities
         self._names = list(cities)
@@ -133,7 +133,7 @@ class Traffic:
         self._reader = ring.client(timeout=TIMEOUT_S)
         self._going, self._over = threading.Event(), threading.Event()
         self._lock = threading.Lock()
-        self._failed = self._older = self._wrong = self._under_way = 0
+        self._failed = self._stale = self._wrong = self._in_flight = 0
         self._threads = [
             threading.Thread(target=self._work, args=(number, call), daemon=True)
             for number in range(THREADS)
@@ -174,14 +174,14 @@ class Traffic:
         """Pause the load, wait for calls in flight, and return the totals."""
         self.switch(False)
         deadline = time.monotonic() + 2 * TIMEOUT_S
-        while self._under_way and time.monotonic() < deadline:
+        while self._in_flight and time.monotonic() < deadline:
             time.sleep(0.01)
         return self.counts()
 
     def counts(self) -> Counts:
         with self._lock:
-            failed, older, wrong = self._failed, self._older, self._wrong
-        return Counts(self.writes.count, self.reads.count, failed, older, wrong)
+            failed, stale, wrong = self._failed, self._stale, self._wrong
+        return Counts(self.writes.count, self.reads.count, failed, stale, wrong)
 
     # --- one thread -----------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class Traffic:
         due = time.monotonic()
         while True:
             self._going.wait()
-            self._count(under_way=1)
+            self._count(in_flight=1)
             if self._over.is_set():
                 return
             try:
@@ -202,17 +202,17 @@ class Traffic:
                 if not self._over.is_set():
                     self.error = str(error)
                     self._count(failed=1)
-            self._count(under_way=-1)
+            self._count(in_flight=-1)
             visit += THREADS
             # Skip missed calls instead of sending them in a burst.
             due = max(due + period_s, time.monotonic())
             self._over.wait(due - time.monotonic())
 
-    def _count(self, failed: int = 0, older: int = 0, wrong: int = 0, under_way: int = 0) -> None:
+    def _count(self, failed: int = 0, stale: int = 0, wrong: int = 0, in_flight: int = 0) -> None:
         with self._lock:
-            self._under_way += under_way
+            self._in_flight += in_flight
             self._failed += failed
-            self._older += older
+            self._stale += stale
             self._wrong += wrong
 
     def _key(self, slot: int) -> str:
@@ -223,50 +223,50 @@ class Traffic:
 
     def _write(self, visit: int, rng: random.Random) -> None:
         slot = visit % KEYS
-        self.book.tried[slot] = visit
+        self.write_log.tried[slot] = visit
         began = time.monotonic()
         self._writer.bucket(VISITS).put(self._key(slot), self._value(visit))
         self.writes.add(time.monotonic() - began)
-        self.book.acked[slot] = visit
+        self.write_log.acked[slot] = visit
 
     def _read(self, visit: int, rng: random.Random) -> None:
         slot = rng.randrange(KEYS)
-        if self.book.tried[slot] < 0 or rng.random() < 0.5:
+        if self.write_log.tried[slot] < 0 or rng.random() < 0.5:
             self._read_city(rng.choice(self._names))
         else:
             self._read_visit(slot)
 
     def _read_visit(self, slot: int) -> None:
-        acked = self.book.acked[slot]
+        acked = self.write_log.acked[slot]
         began = time.monotonic()
         value = self._reader.bucket(VISITS).get(self._key(slot), merge=latest)
         self.reads.add(time.monotonic() - began)
         if value is None:
-            self._count(older=acked >= 0)
+            self._count(stale=acked >= 0)
         elif not self._known(slot, value, 0):
             self._count(wrong=1)
         elif value["visit"] < acked:
-            self._count(older=1)
+            self._count(stale=1)
 
     def _read_city(self, name: str) -> None:
         began = time.monotonic()
         value = self._reader.bucket(CITIES).get(name)
         self.reads.add(time.monotonic() - began)
         if value is None:
-            self._count(older=1)
+            self._count(stale=1)
         elif value != self._cities[name]:
             self._count(wrong=1)
 
     def _known(self, slot: int, value: Any, at_least: int) -> bool:
         """Whether this is a visit that was written to this key, at or after `at_least`."""
         visit: Any = value.get("visit") if isinstance(value, dict) else None
-        return self.book.plausible(slot, visit, at_least) and value == self._value(visit)
+        return self.write_log.plausible(slot, visit, at_least) and value == self._value(visit)
 
     # --- verification ---------------------------------------------------------------------------
 
-    def verify(self, kv: Client) -> Verdict:
+    def verify(self, kv: Client) -> Verification:
         """Read back every acknowledged visit from all replicas. Writes may continue meanwhile."""
-        written = self.book.written()
+        written = self.write_log.written()
         visits = kv.bucket(VISITS, merge=latest).with_options(write_back=False)
         lost = []
         for at in range(0, len(written), BATCH):
@@ -275,7 +275,7 @@ class Traffic:
             for key, (slot, visit) in part.items():
                 if not self._known(slot, values.get(key), visit):
                     lost.append(key)
-        return Verdict(len(written), tuple(lost))
+        return Verification(len(written), tuple(lost))
 
 
 def latest(siblings: list[Any]) -> Any:

@@ -13,7 +13,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.text import Text
 
 from dynamo.demo import scene as sc
-from dynamo.demo.scene import Event, NodeScene, Scene, advice
+from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
 from dynamo.demo.traffic import Rate
 
 WIDE = 140  # minimum width for showing the ring next to the nodes
@@ -24,7 +24,7 @@ NODES_WIDTH = 65
 
 GOOD, BAD, QUIET, STRONG = "green", "bold red", "dim", "bold"
 HINT, KEY, MARK = "magenta", "bold reverse", "cyan"
-MOODS = {sc.PLAIN: "", sc.GOOD: GOOD, sc.BAD: BAD}
+TONES = {sc.PLAIN: "", sc.GOOD: GOOD, sc.BAD: BAD}
 STATES = {
     sc.UP: ("●", GOOD),
     sc.STARTING: ("◌", MARK),
@@ -114,7 +114,7 @@ def _nodes(scene: Scene) -> list[Text]:
     return [Text().append(head, QUIET), *(_node(node) for node in scene.nodes)]
 
 
-def _node(node: NodeScene) -> Text:
+def _node(node: NodeDisplay) -> Text:
     symbol, style = STATES[node.state]
     state = node.state
     if node.for_s is not None:
@@ -124,9 +124,14 @@ def _node(node: NodeScene) -> Text:
     text = Text().append(f" {node.name:4}", STRONG)
     text.append(f"{symbol} {state:13}", SIDE_STYLES[node.side] if node.side >= 0 else style)
     text.append(f"{'–' if node.keys is None else format(node.keys, ','):>8}")
-    text.append(f"  {node.owed or '–':>12,}" if node.owed else f"  {'–':>12}", _hint(node.owed))
+    text.append(
+        f"  {node.hints_pending or '–':>12,}" if node.hints_pending else f"  {'–':>12}",
+        _hint(node.hints_pending),
+    )
     kept = " ".join(
-        f"{hint_target} {count:,}" for hint_target, count in sorted(node.keeps.items()) if count
+        f"{hint_target} {count:,}"
+        for hint_target, count in sorted(node.hints_held.items())
+        if count
     )
     return text.append(f"   {kept or '–'}", _hint(bool(kept)))
 
@@ -165,7 +170,7 @@ def _ring_head(scene: Scene) -> Text:
     return text.append(shown, STRONG).append(f"  {caption}", QUIET)
 
 
-def _cell(node: NodeScene | None, marked: bool) -> tuple[str, str]:
+def _cell(node: NodeDisplay | None, marked: bool) -> tuple[str, str]:
     """The number of a node, "✗" where it is dead."""
     if node is None:
         return " ", ""
@@ -228,7 +233,7 @@ def _events(events: Sequence[Event], room: int) -> list[Text]:
     rows = []
     for event in events[-room:]:
         text = Text().append(f" {_clock(event.at_s):>{LABEL - 1}} ", QUIET)
-        rows.append(text.append(event.text, MOODS[event.mood]))
+        rows.append(text.append(event.text, TONES[event.tone]))
     return rows + [Text()] * (room - len(rows))
 
 

@@ -22,9 +22,9 @@ from rich.console import Console
 
 from dynamo.demo import records
 from dynamo.demo import scene as sc
-from dynamo.demo.live import Director
-from dynamo.demo.scene import Event, NodeScene, Scene, advice
-from dynamo.demo.traffic import KEYS, THREADS, Book, Counts, Rate
+from dynamo.demo.live import DemoController
+from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
+from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, WriteLog
 from dynamo.demo.view import View
 
 pytestmark = pytest.mark.thorough
@@ -80,7 +80,7 @@ def test_cities_with_the_same_name_and_country_get_distinct_keys():
 
 
 def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
-    book = Book()
+    book = WriteLog()
     book.tried[7], book.acked[7] = 7 + 2 * KEYS, 7 + KEYS
     assert [book.plausible(7, 7 + n * KEYS, book.acked[7]) for n in range(4)] == [
         False,  # older: an acknowledged write was lost
@@ -95,7 +95,7 @@ def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
 
 # --- The screen, from canned scenes -----------------------------------------------------------
 
-NODES = tuple(NodeScene(f"n{i}", keys=6_000 + i) for i in range(1, 6))
+NODES = tuple(NodeDisplay(f"n{i}", keys=6_000 + i) for i in range(1, 6))
 OWNERS = tuple(
     tuple(f"n{(partition + copy) % 5 + 1}" for copy in range(3)) for partition in range(64)
 )
@@ -123,15 +123,15 @@ def moment(**changes: object) -> Scene:
 
 
 def killed(**changes: object) -> Scene:
-    dead = NodeScene("n3", sc.KILLED, 12.3, None, 345)
-    keeping = NODES[0]._replace(keeps={"n3": 345})
+    dead = NodeDisplay("n3", sc.KILLED, 12.3, None, 345)
+    keeping = NODES[0]._replace(hints_held={"n3": 345})
     return moment(nodes=(keeping, NODES[1], dead, *NODES[3:]), settled=False, **changes)
 
 
 def split(**changes: object) -> Scene:
     nodes = tuple(node._replace(side=int(node.name > "n2")) for node in NODES)
     carts = ("[tea, milk]", "[tea, jam]")
-    return moment(nodes=nodes, cart=carts, settled=False, undecided=True, **changes)
+    return moment(nodes=nodes, cart=carts, settled=False, has_siblings=True, **changes)
 
 
 def screen(scene: Scene, width: int, height: int) -> list[str]:
@@ -187,8 +187,8 @@ def test_cart_marker_is_above_its_partition():
         (moment(settled=False), "", "being delivered"),
         (moment(done=frozenset({"kill"})), "p", "Partition"),
         (split(), "h", "Heal"),
-        (moment(undecided=True), "s", "concurrently"),
-        (moment(undecided=True, shown=True), "s", "siblings"),
+        (moment(has_siblings=True), "s", "concurrently"),
+        (moment(has_siblings=True, shown=True), "s", "siblings"),
         (moment(done=frozenset({"kill", "split"})), "", "tour is complete"),
         (killed(busy="Restarting nodes"), "", "Restarting"),
     ],
@@ -202,7 +202,7 @@ def test_advice_suggests_the_next_key_in_each_state(scene, key, words):
 
 
 def test_key_press_is_acknowledged_before_its_action_runs():
-    live = Director(MagicMock(), "dynamo")  # not entered, so no thread runs the action
+    live = DemoController(MagicMock(), "dynamo")  # not entered, so no thread runs the action
     live.press("p")
     assert "Partitioning the network" in "".join(screen(moment(busy=live.scene().busy), 80, 24))
 

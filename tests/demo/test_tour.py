@@ -2,17 +2,17 @@
 
 from itertools import product
 
-from dynamo.demo.scene import KILLED, UP, NodeScene, Scene
+from dynamo.demo.scene import KILLED, UP, NodeDisplay, Scene
 from dynamo.demo.tour import ACTIONS, blocker, step
 
 
 def test_the_suggested_action_is_always_possible():
     for down, split, undecided, done in product(range(4), (False, True), (False, True), range(3)):
-        nodes = [NodeScene(f"n{i}", KILLED if i < down else UP, side=split - 1) for i in range(5)]
+        nodes = [NodeDisplay(f"n{i}", KILLED if i < down else UP, side=split - 1) for i in range(5)]
         scene = Scene(
             nodes=tuple(nodes),
             load_on=True,
-            undecided=undecided,
+            has_siblings=undecided,
             settled=not (down or split),
             done=frozenset(["kill", "split"][:done]),
         )

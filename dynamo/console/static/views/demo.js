@@ -39,14 +39,14 @@ export function render(demo, data) {
       h("div.narration", { "aria-live": "polite" }, h("h1", step.title), h("p", step.text)),
       network(demo, data?.cart),
       h("p.progress",
-        h("span", { role: "status" }, swatch(busy || refused ? "warn" : last.mood || "info"),
+        h("span", { role: "status" }, swatch(busy || refused ? "warn" : last.tone || "info"),
           busy ? `${busy}…` : refused || last.text),
         h("a", { href: href("key", { key: demo.key }) }, `Inspect ${demo.key}`))),
     h("div.load",
       stats(
         ["Writes", number(counts.writes)],
         ["Failed requests", number(counts.failed), counts.failed ? "warn" : "good"],
-        ["Stale reads", number(counts.older), counts.older && "warn"]),
+        ["Stale reads", number(counts.stale), counts.stale && "warn"]),
       data && chart({ title: "Pending hints", format: number, least: 100 }, data.history,
         [{ name: "Pending hints", color: "warn", values: data.history.nodes[""]?.hints ?? [] }])));
 }
@@ -58,13 +58,13 @@ function network({ nodes, sides, split, key }, cart) {
     left, h("div.divider", split && h("span", "partition")), right);
 }
 
-function nodeTile({ name, state, owed }, index, key, cart) {
+function nodeTile({ name, state, hints_pending: hints }, index, key, cart) {
   const held = cart?.nodes.find((node) => node.name === name);
   const items = (i) => cart.values[i].text?.replace(/["[\]]/g, "") ?? cart.values[i].title;
   return h("article.tile", { class: state === "killed" && "killed", "aria-label": name },
     h("header", h("h3", swatch(color(index)), name), badge(STATES[state] ?? "warn", state)),
-    h("p.note", { class: owed > 0 && "warn" },
-      owed ? `${plural(owed, "hint")} waiting` : "No hints waiting"),
+    h("p.note", { class: hints > 0 && "warn" },
+      hints ? `${plural(hints, "hint")} waiting` : "No hints waiting"),
     h("div.cart",
       h("p.note", held ? `${held.replica ? "Replica of" : "Hint for"} ${key}` : `No ${key} here`),
       state !== "killed" && [

@@ -25,27 +25,27 @@ from dynamo.net.addresses import Address
 
 NODES = 5
 # A write needs two disks, so the demo leaves two nodes alone.
-LEFT_ALONE = 2
+NODES_UP_MIN = 2
 SIDES = (("n1", "n2"), ("n3", "n4", "n5"))
 CART = "cart:7"
-FIRST = ["tea"]
+INITIAL_CART = ["tea"]
 # Items that the two sides add, one pair per network partition. The cart is then reset.
-GOODS = (("milk", "jam"), ("bread", "honey"), ("rice", "figs"))
+CART_ITEMS = (("milk", "jam"), ("bread", "honey"), ("rice", "figs"))
 LOAD_BATCH = 250
 LOAD_TRIES = 5
 CALL_S = 5.0
-ASK_S = 0.4
+QUERY_TIMEOUT_S = 0.4
 # Killed in this order: the first ones of either side of the partition stay longest.
-ORDER = ("n3", "n2", "n5", "n4", "n1")
+KILL_ORDER = ("n3", "n2", "n5", "n4", "n1")
 
-State = dict[str, Any]
+StatusReply = dict[str, Any]
 
 
-class Cannot(DynamoError):
+class ActionUnavailable(DynamoError):
     """The action is not possible in the current state. The message explains why."""
 
 
-class Side(NamedTuple):
+class SideWrite(NamedTuple):
     """The value written on one side of a network partition, and the nodes that stored it."""
 
     via: str
@@ -54,7 +54,7 @@ class Side(NamedTuple):
     fallbacks: dict[str, str]
 
 
-class Stage:
+class DemoRing:
     """A context manager that owns the ring, a client and the background load."""
 
     def __init__(self, path: Path | None, records: Records) -> None:
@@ -71,7 +71,7 @@ class Stage:
             opened.enter_context(self.ring)
             status = self.ring.status()
             self.addresses = {node["name"]: _address(node["address"]) for node in status["nodes"]}
-            self._admin = AdminTransport()
+            self._transport = AdminTransport()
             self.owners = self._owners()
             self.kv: Client = opened.enter_context(self.ring.client(timeout=CALL_S))
             self.traffic = opened.enter_context(Traffic(self.ring, self.records.cities))
@@ -88,11 +88,11 @@ class Stage:
 
     def _owners(self) -> list[tuple[str, ...]]:
         """Return the replicas of each partition. Failures do not change them."""
-        for answer in self._admin.ring(self.addresses, 5.0).values():
+        for answer in self._transport.ring(self.addresses, 5.0).values():
             return unpack_owners(answer.owners, [member[0] for member in answer.members])
         return []
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     @property
     def url(self) -> str:
@@ -100,26 +100,26 @@ class Stage:
         up = [name for name in self.addresses if name not in self.down]
         return f"dynamo://{self.addresses[up[0]]}"
 
-    def ask(self, what: str = "status") -> dict[str, State]:
+    def statuses(self, what: str = "status") -> dict[str, StatusReply]:
         """Return the status of each node, skipping those that were killed."""
         down = self.down
         asked = {name: at for name, at in self.addresses.items() if name not in down}
-        return self._admin.status(asked, what, ASK_S)
+        return self._transport.status(asked, what, QUERY_TIMEOUT_S)
 
     def hints_for(self, hint_target: str) -> int:
         """Return the number of pending hints for the node `hint_target`."""
-        return sum(state["hints"].get(hint_target, 0) for state in self.ask().values())
+        return sum(state["hints"].get(hint_target, 0) for state in self.statuses().values())
 
-    # --- acts -----------------------------------------------------------------------------------
+    # --- actions --------------------------------------------------------------------------------
 
     def load(self, progress: Callable[[int], None]) -> None:
-        """Store the initial cart and all records, calling `progress` with the total after each batch.
+        """Store the initial cart and all records. `progress` gets the total after each batch.
 
         After an error, call it again to resume.
         """
         if not self.loaded:
             seen = self.kv.read(CART)
-            self.kv.put(CART, FIRST, context=seen.context)
+            self.kv.put(CART, INITIAL_CART, context=seen.context)
         cities = self.kv.bucket(CITIES)
         for batch in batches(self.records.cities, LOAD_BATCH, self.loaded):
             left = batch
@@ -145,24 +145,26 @@ class Stage:
 
     def kill(self) -> str:
         """Kill the next node with SIGKILL, and return its name."""
-        if NODES - len(self.down) <= LEFT_ALONE:
-            raise Cannot("Writes need the last two nodes. Press r to restart the others.")
-        name = next(name for name in ORDER if name not in self.down)
+        if NODES - len(self.down) <= NODES_UP_MIN:
+            raise ActionUnavailable(
+                "Writes need the last two nodes. Press r to restart the others."
+            )
+        name = next(name for name in KILL_ORDER if name not in self.down)
         self.down = (*self.down, name)
         self.ring.kill(name)
         return name
 
-    def revive(self) -> tuple[str, ...]:
+    def restart(self) -> tuple[str, ...]:
         """Restart all killed nodes, and return their names."""
         if not self.down:
-            raise Cannot("All nodes are up.")
+            raise ActionUnavailable("All nodes are up.")
         names = self.down
         for name in names:
             self.ring.start(name)
             self.down = tuple(other for other in self.down if other != name)
         return names
 
-    def split(self) -> list[Side]:
+    def split(self) -> list[SideWrite]:
         """Partition the network, write the cart on both sides, and return the two writes."""
         self.partition()
         return self.write_sides()
@@ -170,48 +172,48 @@ class Stage:
     def partition(self) -> None:
         """Read the cart for `write_sides`, then partition the network."""
         if self.sides:
-            raise Cannot("The network is already partitioned. Press h to heal it.")
+            raise ActionUnavailable("The network is already partitioned. Press h to heal it.")
         if len(self.down) > 1:
-            raise Cannot("One side would have too few nodes to write. Press r first.")
+            raise ActionUnavailable("One side would have too few nodes to write. Press r first.")
         self._shared_cart = self._cart_before()
         self.sides = SIDES
         self.ring.partition(*SIDES)
 
-    def write_sides(self) -> list[Side]:
+    def write_sides(self) -> list[SideWrite]:
         """Add a different item to the cart on each side of the network partition."""
         before = self._shared_cart
-        turn = len(before.siblings[0]) // 2 % len(GOODS)
+        turn = len(before.siblings[0]) // 2 % len(CART_ITEMS)
         return [
             self._write_side(names, item, before)
-            for names, item in zip(SIDES, GOODS[turn], strict=True)
+            for names, item in zip(SIDES, CART_ITEMS[turn], strict=True)
         ]
 
     def _cart_before(self) -> Any:
         """Read the cart, resetting it first if it has siblings or is too long."""
         entry = self.kv.read(CART)
-        wanted = entry.siblings[0] if len(entry.siblings) == 1 else FIRST
-        if len(wanted) > 2 * len(GOODS):
-            wanted = FIRST
+        wanted = entry.siblings[0] if len(entry.siblings) == 1 else INITIAL_CART
+        if len(wanted) > 2 * len(CART_ITEMS):
+            wanted = INITIAL_CART
         if entry.siblings == [wanted]:
             return entry
         self.kv.put(CART, wanted, context=entry.context)
         return self.kv.read(CART)
 
-    def _write_side(self, names: tuple[str, ...], item: str, before: Any) -> Side:
+    def _write_side(self, names: tuple[str, ...], item: str, before: Any) -> SideWrite:
         via = next(name for name in names if name not in self.down)
         value = [*before.siblings[0], item]
         with self.ring.client(via=via, timeout=CALL_S) as client:
             written: Written = client.put(CART, value, context=before.context)
-        return Side(via, value, written.acked_by, written.stand_ins)
+        return SideWrite(via, value, written.acked_by, written.stand_ins)
 
     def heal(self) -> None:
         """End the partition."""
         if not self.sides:
-            raise Cannot("The network is not partitioned.")
+            raise ActionUnavailable("The network is not partitioned.")
         self.ring.heal()
         self.sides = ()
 
-    def wait_equal(self, timeout: float) -> float:
+    def wait_converged(self, timeout: float) -> float:
         """Wait until the replicas converge, and return the elapsed seconds."""
         began = time.monotonic()
         self.ring.wait_converged(timeout)
@@ -226,7 +228,7 @@ class Stage:
         """Replace the cart's siblings with their union, and return it."""
         entry = self.kv.read(CART)
         if len(entry.siblings) < 2:
-            raise Cannot(f"{CART} has no siblings to merge.")
+            raise ActionUnavailable(f"{CART} has no siblings to merge.")
         merged: list[str] = dynamo.merge.union(entry.siblings)
         self.kv.put(CART, merged, context=entry.context)
         return merged
@@ -237,12 +239,12 @@ def _address(text: str) -> Address:
     return Address(host, int(port))
 
 
-def words(value: list[str]) -> str:
+def cart_text(value: list[str]) -> str:
     """Format a cart as `[tea, milk]`."""
     return f"[{', '.join(map(str, value))}]"
 
 
-def listed(names: tuple[str, ...] | list[str]) -> str:
+def names_text(names: tuple[str, ...] | list[str]) -> str:
     """Format names as `n1, n2 and n3`."""
     if len(names) < 2:
         return "".join(names)

@@ -9,9 +9,9 @@ from typing import Any
 
 from dynamo.client.errors import DynamoError
 from dynamo.demo.records import Records
-from dynamo.demo.script import Story, Teller
+from dynamo.demo.ring import DemoRing
+from dynamo.demo.script import Scenario, Transcript
 from dynamo.demo.signals import Stops
-from dynamo.demo.stage import Stage
 
 FRAME_S = 0.1
 
@@ -20,35 +20,37 @@ def script(
     records: Records, path: Path | None, timeout: float, write: Callable[[str], None] | None
 ) -> tuple[bool, dict[str, Any]]:
     """Run the scripted demo, printing through `write` if given. Return (passed, results)."""
-    teller = Teller(write or (lambda line: None))
+    transcript = Transcript(write or (lambda line: None))
     with ExitStack() as opened:
         stops = opened.enter_context(Stops())
-        stage = _opened(opened, stops, path, records)
-        story = Story(stage, teller, timeout, stops.held)
+        demo_ring = _opened(opened, stops, path, records)
+        scenario = Scenario(demo_ring, transcript, timeout, stops.held)
         try:
-            story.play()
+            scenario.play()
         except DynamoError as error:
-            teller.claim(False, str(error))
-    passed = not teller.broken
+            transcript.check(False, str(error))
+    passed = not transcript.failures
     if passed:
-        teller.say("All checks passed: no write was lost to the node crash or network partition.")
+        transcript.print(
+            "All checks passed: no write was lost to the node crash or network partition."
+        )
     else:
-        teller.say('THE DEMO FAILED: see the lines marked with "!".', "!")
-    teller.more(
+        transcript.print('THE DEMO FAILED: see the lines marked with "!".', "!")
+    transcript.print_continuation(
         "The nodes were stopped and their data deleted."
         if path is None
         else f"The nodes were stopped. To reopen this ring, run: dynamo demo --path {path}"
     )
-    results = {"held": passed, "seconds": round(teller.seconds, 1), **story.facts}
-    return passed, results | {"broken": teller.broken}
+    results = {"held": passed, "seconds": round(transcript.seconds, 1), **scenario.results}
+    return passed, results | {"broken": transcript.failures}
 
 
-def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records) -> Stage:
+def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records) -> DemoRing:
     """Start the ring, deferring signals until its cleanup is registered."""
     with stops.held():
-        stage = opened.enter_context(Stage(path, records))
+        demo_ring = opened.enter_context(DemoRing(path, records))
         opened.callback(stops.closing)
-    return stage
+    return demo_ring
 
 
 def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
@@ -57,13 +59,13 @@ def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
     from rich.live import Live
 
     from dynamo.demo.keys import Keyboard
-    from dynamo.demo.live import Director
+    from dynamo.demo.live import DemoController
     from dynamo.demo.view import View
 
     with ExitStack() as opened:
         stops = opened.enter_context(Stops())
-        stage = _opened(opened, stops, path, records)
-        director = opened.enter_context(Director(stage, program))
+        demo_ring = _opened(opened, stops, path, records)
+        controller = opened.enter_context(DemoController(demo_ring, program))
         keyboard = opened.enter_context(Keyboard())
         screen = Live(
             console=Console(),
@@ -74,11 +76,11 @@ def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
         )
         opened.enter_context(screen)
         opened.callback(stops.closing)
-        while not director.over.is_set():
-            screen.update(View(director.scene()), refresh=True)
+        while not controller.over.is_set():
+            screen.update(View(controller.scene()), refresh=True)
             for key in keyboard.read(FRAME_S):
-                director.press(key)
-    return director.last_words(path)
+                controller.press(key)
+    return controller.summary(path)
 
 
 def web(
@@ -88,18 +90,18 @@ def web(
     from dynamo.admin.client import connect
     from dynamo.console.app import serve_console
     from dynamo.console.monitor import INTERVAL_S_MIN, Monitor
-    from dynamo.demo.live import Director
+    from dynamo.demo.live import DemoController
     from dynamo.demo.tour import Tour
     from dynamo.web.serving import LOOPBACK, listen
 
     with ExitStack() as opened:
         listener = opened.enter_context(listen(LOOPBACK, port))
         stops = opened.enter_context(Stops())
-        stage = _opened(opened, stops, path, records)
-        admin = opened.enter_context(connect(stage.url, timeout=INTERVAL_S_MIN))
+        demo_ring = _opened(opened, stops, path, records)
+        admin = opened.enter_context(connect(demo_ring.url, timeout=INTERVAL_S_MIN))
         monitor = opened.enter_context(Monitor(admin, INTERVAL_S_MIN))
-        director = opened.enter_context(Director(stage, program))
-        link = opened.enter_context(serve_console(monitor, listener, Tour(director)))
+        controller = opened.enter_context(DemoController(demo_ring, program))
+        link = opened.enter_context(serve_console(monitor, listener, Tour(controller)))
         opened.callback(stops.closing)
         wait(link)
-    return director.last_words(path)
+    return controller.summary(path)
