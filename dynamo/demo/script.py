@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from dynamo.admin.progress import wait_until
 from dynamo.demo.ring import CART, NODES, SIDES, DemoRing, SideWrite, cart_text, names_text
 from dynamo.demo.traffic import Counts
 
@@ -143,14 +144,8 @@ class Scenario:
         self.results["kill"] = {"node": node, "hints": hints, **_counts_json(counts)}
 
     def _await_hints(self, node: str) -> int:
-        began = time.monotonic()
-        hints = 0
-        while (spent := time.monotonic() - began) < HINTS_WITHIN_S:
-            hints = self._demo_ring.hints_for(node)
-            if hints and spent >= FAULT_S:
-                break
-            time.sleep(0.1)
-        return hints
+        time.sleep(FAULT_S)
+        return wait_until(lambda: self._demo_ring.hints_for(node), HINTS_WITHIN_S - FAULT_S, 0.1)
 
     def _restart(self) -> None:
         demo_ring, transcript = self._demo_ring, self._transcript

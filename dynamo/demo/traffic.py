@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
+from dynamo.admin.progress import wait_until
 from dynamo.client.api.blocking import Client
 from dynamo.demo.records import City
 from dynamo.embedded.ring import Ring
@@ -173,9 +174,7 @@ class Traffic:
     def stop(self) -> Counts:
         """Pause the load, wait for calls in flight, and return the totals."""
         self.switch(False)
-        deadline = time.monotonic() + 2 * TIMEOUT_S
-        while self._in_flight and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(lambda: not self._in_flight, 2 * TIMEOUT_S, 0.01)
         return self.counts()
 
     def counts(self) -> Counts:
