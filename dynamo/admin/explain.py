@@ -25,7 +25,7 @@ def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView
         raise Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
-    peers = {name: answer["peers"] for name, answer in survey.answers.items()}
+    peers = {name: reply["peers"] for name, reply in survey.answers.items()}
     return key_view.view_of(answers, survey.states(), peers, int(time.time() * 1000))
 
 

@@ -129,25 +129,25 @@ class KeyView:
 
 
 def view_of(
-    answers: KeyReplies, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
+    replies: KeyReplies, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
 ) -> KeyView:
-    """Merge the replies for one key. `answers` must not be empty.
+    """Merge the replies for one key. `replies` must not be empty.
 
     `states` holds the majority view of each node; `peers` holds each node's own view.
     """
-    first = next(iter(answers.values()))
+    first = next(iter(replies.values()))
     owners: list[str] = first["owners"]
     fallbacks: list[str] = first["fallbacks"]
-    objects = [obj for answer in answers.values() for obj in _objects(answer)]
+    objects = [obj for reply in replies.values() for obj in _objects(reply)]
     values = _current(objects)
-    coordinators = _coordinators(answers, [*owners, *fallbacks])
+    coordinators = _coordinators(replies, [*owners, *fallbacks])
     _number(values, now_ms)
     for value in values:
         value.coordinated_by = list(
             dict.fromkeys(coordinators.get(actor, "") for actor, _ in value.dots)
         )
     versions = [
-        _node_version(name, owners, states, answers.get(name), values)
+        _node_version(name, owners, states, replies.get(name), values)
         for name in [*owners, *fallbacks]
     ]
     hints = [
@@ -158,8 +158,8 @@ def view_of(
             not hint["obj"],
             peers[name].get(hint_target, "down"),
         )
-        for name, answer in answers.items()
-        if (hint := answer["hint"])
+        for name, reply in replies.items()
+        if (hint := reply["hint"])
         for hint_target in hint["homes"]
     ]
     return KeyView(
@@ -171,18 +171,18 @@ def view_of(
         versions,
         hints,
         coordinators,
-        _tombstone(answers),
-        _equal_ms(answers, owners),
+        _tombstone(replies),
+        _equal_ms(replies, owners),
         first.get("bucket"),
     )
 
 
-def _equal_ms(answers: KeyReplies, owners: list[str]) -> int | None:
+def _equal_ms(replies: KeyReplies, owners: list[str]) -> int | None:
     """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
         ages_ms = [
-            answers[x].get("equal_ms", {}).get(y) for x, y in permutations(pair) if x in answers
+            replies[x].get("equal_ms", {}).get(y) for x, y in permutations(pair) if x in replies
         ]
         known = [ms for ms in ages_ms if ms is not None]
         if not known:
@@ -191,9 +191,9 @@ def _equal_ms(answers: KeyReplies, owners: list[str]) -> int | None:
     return oldest
 
 
-def _tombstone(answers: KeyReplies) -> Tombstone | None:
+def _tombstone(replies: KeyReplies) -> Tombstone | None:
     """Return the tombstone, preferring the report of the node that purges the partition."""
-    tombstones = [tombstone for answer in answers.values() if (tombstone := answer.get("deleted"))]
+    tombstones = [tombstone for reply in replies.values() if (tombstone := reply.get("deleted"))]
     tombstones.sort(key=lambda tombstone: not tombstone["clears"])
     return Tombstone(tombstones[0]["since_wall_ms"], tombstones[0]["why"]) if tombstones else None
 
@@ -201,11 +201,11 @@ def _tombstone(answers: KeyReplies) -> Tombstone | None:
 # --- objects ------------------------------------------------------------------------------------
 
 
-def _objects(answer: reports.Key) -> Iterator[reports.StoredObject]:
-    if answer["row"]:
-        yield answer["row"]
-    if answer["hint"] and answer["hint"]["obj"]:
-        yield answer["hint"]["obj"]
+def _objects(reply: reports.Key) -> Iterator[reports.StoredObject]:
+    if reply["row"]:
+        yield reply["row"]
+    if reply["hint"] and reply["hint"]["obj"]:
+        yield reply["hint"]["obj"]
 
 
 def _clock(obj: reports.StoredObject) -> dict[str, int]:
@@ -261,7 +261,7 @@ def _number(values: list[Value], now_ms: int) -> None:
             value.number = number
 
 
-def _coordinators(answers: KeyReplies, names: list[str]) -> dict[str, str]:
+def _coordinators(replies: KeyReplies, names: list[str]) -> dict[str, str]:
     """Map each actor to the node that coordinated its writes.
 
     Each node identifies its own actors. If exactly one node did not respond, the remaining actors
@@ -269,13 +269,13 @@ def _coordinators(answers: KeyReplies, names: list[str]) -> dict[str, str]:
     """
     coordinators: dict[str, str] = {}
     actors: dict[str, None] = {}
-    for name, answer in answers.items():
-        for obj in _objects(answer):
+    for name, reply in replies.items():
+        for obj in _objects(reply):
             for entry in obj["entries"]:
                 actors[entry["actor"]] = None
                 if entry["minted_here"]:
                     coordinators[entry["actor"]] = name
-    silent = [name for name in names if name not in answers]
+    silent = [name for name in names if name not in replies]
     if len(silent) == 1:
         return {actor: coordinators.get(actor, silent[0]) for actor in actors}
     return coordinators
@@ -288,20 +288,20 @@ def _node_version(
     name: str,
     owners: list[str],
     states: dict[str, str],
-    answer: reports.Key | None,
+    reply: reports.Key | None,
     values: list[Value],
 ) -> NodeVersion:
     position = owners.index(name) + 1 if name in owners else 0
     role = f"owner {position}" if position else ""
     version = NodeVersion(name, role, states.get(name, "down"), position=position)
-    if answer is None:
+    if reply is None:
         return version
-    version.responded, version.corrupt = True, answer["corrupt"]
-    version.synced = answer["synced"]
-    hint = answer["hint"]
+    version.responded, version.corrupt = True, reply["corrupt"]
+    version.synced = reply["synced"]
+    hint = reply["hint"]
     if hint and name not in owners:
         version.role = f"for {join_words(hint['homes'])}"
-    obj = answer["row"] if name in owners else hint["obj"] if hint else None
+    obj = reply["row"] if name in owners else hint["obj"] if hint else None
     if obj:
         version.digest, version.clock = obj["digest"], _clock(obj)
     live = _live(obj) if obj else {}

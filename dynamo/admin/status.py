@@ -81,7 +81,7 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
     deleted, since_ms, kept_by = survey.tombstones()
     nodes = []
     for name, address in ring.nodes.items():
-        answer: Mapping[str, object] = survey.answers.get(name, {})
+        reply: Mapping[str, object] = survey.answers.get(name, {})
         node: dict[str, Any] = {
             "name": name,
             "address": str(address),
@@ -93,9 +93,9 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
         }
         kept = ["ready", "up_ms", "durability", "keys", "pending", "hints", "hint_bytes"]
         kept += ["corrupt", "gaps", "door", "counting", "behind"]
-        node |= {field: answer.get(field) for field in kept}
-        node |= {"version": survey.version(name), "build": answer.get("build")}
-        node["began_empty"] = bool(answer.get("began_empty"))
+        node |= {field: reply.get(field) for field in kept}
+        node |= {"version": survey.version(name), "build": reply.get("build")}
+        node["began_empty"] = bool(reply.get("began_empty"))
         nodes.append(node | dict(zip(("primary", "replica"), shares[name], strict=True)))
     return {
         "cluster": ring.cluster,

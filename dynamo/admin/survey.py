@@ -99,34 +99,34 @@ class Survey(NamedTuple):
     @property
     def locked_out(self) -> list[str]:
         """Members that run a release without groups in a ring that has them."""
-        reported = {x for answer in self.answers.values() for x in answer.get("locked_out", ())}
+        reported = {x for reply in self.answers.values() for x in reply.get("locked_out", ())}
         return [name for name in self.ring.nodes if name in reported]
 
     def state(self, name: str) -> str:
         """Return the majority view of a node: up, suspect or down."""
         votes = Counter(
-            answer["peers"][name] for answer in self.answers.values() if name in answer["peers"]
+            reply["peers"][name] for reply in self.answers.values() if name in reply["peers"]
         )
-        answered = name in self.answers
+        responded = name in self.answers
         if not votes:
-            return "up" if answered else "down"
+            return "up" if responded else "down"
         if name in self.locked_out:
             return "down"
         majority = max(STATES, key=lambda state: votes[state])
         # It answered nobody here, though its peers have heard it lately.
-        return "suspect" if majority == "up" and not answered else majority
+        return "suspect" if majority == "up" and not responded else majority
 
     def is_up_for_peers(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
-        votes = [answer["peers"].get(name) for peer, answer in self.answers.items() if peer != name]
+        votes = [reply["peers"].get(name) for peer, reply in self.answers.items() if peer != name]
         return votes.count("up") >= quorum(len(votes))
 
     def silent_s(self, name: str) -> float | None:
         """Seconds since any member heard from the node; None if one considers it up."""
-        seen = [answer for peer, answer in self.answers.items() if peer != name]
-        if not seen or not all(name in answer.get("silent_ms", ()) for answer in seen):
+        seen = [reply for peer, reply in self.answers.items() if peer != name]
+        if not seen or not all(name in reply.get("silent_ms", ()) for reply in seen):
             return None
-        return float(min(answer["silent_ms"][name] for answer in seen)) / 1000
+        return float(min(reply["silent_ms"][name] for reply in seen)) / 1000
 
     def states(self) -> dict[str, str]:
         return {name: self.state(name) for name in self.ring.nodes}
@@ -134,9 +134,9 @@ class Survey(NamedTuple):
     def hints_for(self) -> dict[str, int]:
         """Count the pending hints on responding nodes, by target replica."""
         waiting: Counter[str] = Counter()
-        for answer in self.answers.values():
+        for reply in self.answers.values():
             waiting.update(
-                {hint_target: count for hint_target, count in answer["hints"].items() if count}
+                {hint_target: count for hint_target, count in reply["hints"].items() if count}
             )
         return {
             hint_target: waiting[hint_target] for hint_target in sorted(waiting, key=natural_order)
@@ -144,24 +144,22 @@ class Survey(NamedTuple):
 
     def tombstones(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
-        tombstones = [
-            answer["deleted"] for answer in self.answers.values() if answer.get("deleted")
-        ]
+        tombstones = [reply["deleted"] for reply in self.answers.values() if reply.get("deleted")]
         since_ms = min((each["since_wall_ms"] for each in tombstones if each["keys"]), default=0)
         kept = {name: why for each in tombstones for name, why in each["kept_by"].items()}
         return sum(each["keys"] for each in tombstones), since_ms, dict(sorted(kept.items()))
 
     def version(self, name: str) -> str | None:
         """Return a node's version, or None if it did not respond."""
-        answer = self.answers.get(name)
-        return None if answer is None else str(answer.get("version", FIRST_VERSION))
+        reply = self.answers.get(name)
+        return None if reply is None else str(reply.get("version", FIRST_VERSION))
 
     def versions(self) -> dict[str, list[str]]:
         """Group responding nodes by version, and by build where builds differ."""
         groups: dict[str, dict[str, list[str]]] = {}
-        for name, answer in self.answers.items():
+        for name, reply in self.answers.items():
             builds = groups.setdefault(str(self.version(name)), {})
-            builds.setdefault(str(answer.get("build", "")), []).append(name)
+            builds.setdefault(str(reply.get("build", "")), []).append(name)
         return {
             f"{version} (build {build})" if len(builds) > 1 else version: names
             for version, builds in sorted(groups.items())
@@ -170,9 +168,9 @@ class Survey(NamedTuple):
 
     def duplicates(self) -> list[DuplicateProcess]:
         """Return the duplicate processes that use a member's name."""
-        processes = [(answer["node"], address) for address, answer in self.others.items()]
-        for answer in self.answers.values():
-            duplicates = (answer.get("duplicates") or {}).items()
+        processes = [(reply["node"], address) for address, reply in self.others.items()]
+        for reply in self.answers.values():
+            duplicates = (reply.get("duplicates") or {}).items()
             processes += [
                 (name, address) for name, addresses in duplicates for address in addresses
             ]
@@ -189,16 +187,16 @@ class Survey(NamedTuple):
     @property
     def began_empty(self) -> list[str]:
         """Nodes that started with an unexpectedly empty data directory."""
-        return [name for name, answer in self.answers.items() if answer.get("began_empty")]
+        return [name for name, reply in self.answers.items() if reply.get("began_empty")]
 
     @property
     def set_aside(self) -> dict[str, tuple[int, str]]:
         """Each node's count of keys held for review, and its address. Includes removed nodes."""
         by_node = {}
-        for name, answer in self.answers.items():
-            if keys := answer.get("set_aside"):
+        for name, reply in self.answers.items():
+            if keys := reply.get("set_aside"):
                 by_node[name] = (int(keys), str(self.ring.nodes[name]))
-            for other, removed in (answer.get("set_aside_by_removed") or {}).items():
+            for other, removed in (reply.get("set_aside_by_removed") or {}).items():
                 by_node[other] = (int(removed["keys"]), str(removed["address"]))
         return {name: by_node[name] for name in sorted(by_node, key=natural_order)}
 
@@ -211,7 +209,7 @@ class Survey(NamedTuple):
     @property
     def directory_errors(self) -> dict[str, str]:
         """Nodes that reject writes because they cannot use their data directories, with reasons."""
-        errors = {name: answer.get("directory_error") for name, answer in self.answers.items()}
+        errors = {name: reply.get("directory_error") for name, reply in self.answers.items()}
         return {name: error for name, error in errors.items() if error}
 
     def sides(self) -> list[list[str]]:
@@ -295,10 +293,10 @@ def _with_replies(
 ) -> Survey:
     """Add the status and clock offsets of these nodes to a survey."""
     asked_s, began_s = time.time(), time.monotonic()
-    answers = connection.transport.status(nodes, reports.STATUS, wait_s)
-    clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in answers.items() if x.get("wall_ms")}
+    replies = connection.transport.status(nodes, reports.STATUS, wait_s)
+    clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in replies.items() if x.get("wall_ms")}
     return survey._replace(
-        answers=survey.answers | answers,
+        answers=survey.answers | replies,
         clocks=survey.clocks | clocks,
         query_s=max(survey.query_s, time.monotonic() - began_s),
     )
@@ -316,26 +314,26 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
         return Address(host, int(port))
 
     wait_s = min(FIRST_ROUND_S, connection.query_timeout)
-    ring, answers = survey.ring, survey.answers
-    others = {str(ring.nodes[n]): x for n, x in answers.items() if x.get("duplicate_of")}
+    ring, replies = survey.ring, survey.answers
+    others = {str(ring.nodes[n]): x for n, x in replies.items() if x.get("duplicate_of")}
     if others:
         real = {x["node"]: at(x["duplicate_of"]) for x in others.values()}
         ring = ring._replace(nodes=ring.nodes | real)
         clocks = {name: ahead_s for name, ahead_s in survey.clocks.items() if name not in real}
         survey = survey._replace(clocks=clocks)
-        members = {name: answer for name, answer in answers.items() if name not in real}
+        members = {name: reply for name, reply in replies.items() if name not in real}
         members |= connection.transport.status(real, reports.STATUS, wait_s)
-        answers = {name: members[name] for name in ring.nodes if name in members}
+        replies = {name: members[name] for name in ring.nodes if name in members}
     known = {*others, *map(str, ring.nodes.values())}
     asked = [
         *connection.seeds(),
-        *(duplicate.address for duplicate in Survey(ring, answers).duplicates()),
+        *(duplicate.address for duplicate in Survey(ring, replies).duplicates()),
     ]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
         more = connection.transport.status(unknown, reports.STATUS, wait_s)
-        others |= {text: answer for text, answer in more.items() if answer.get("duplicate_of")}
-    return survey._replace(ring=ring, answers=answers, others=others)
+        others |= {text: reply for text, reply in more.items() if reply.get("duplicate_of")}
+    return survey._replace(ring=ring, answers=replies, others=others)
 
 
 def ask_those(
@@ -343,8 +341,8 @@ def ask_those(
 ) -> dict[str, reports.Reply]:
     """Send another query to the members that responded to the survey."""
     nodes = {name: survey.ring.nodes[name] for name in survey.answers}
-    answers = connection.transport.status(nodes, what, connection.query_timeout)
-    return {name: answers[name] for name in nodes if name in answers}
+    replies = connection.transport.status(nodes, what, connection.query_timeout)
+    return {name: replies[name] for name in nodes if name in replies}
 
 
 def describe_versions(survey: Survey) -> str:
@@ -371,9 +369,9 @@ def kept_aside(name: str, keys: int) -> str:
     return f"{name} has set aside {plural(keys, 'key')} that may have been deleted"
 
 
-def gone_keys(answer: reports.Status) -> reports.Loss | None:
+def gone_keys(reply: reports.Status) -> reports.Loss | None:
     """Return a node's permanent data loss, unless an operator has accepted it."""
-    gone = gaps["gone"] if (gaps := answer.get("gaps")) else None
+    gone = gaps["gone"] if (gaps := reply.get("gaps")) else None
     return gone if gone and gone["arcs"] else None
 
 

@@ -113,8 +113,8 @@ class AdminTransport:
     ) -> dict[str, reports.Reply]:
         """Like `status`, with a different query for each node named in `queries`."""
         messages = {name: m.Status(REQ, _ms(timeout), str(what)) for name, what in queries.items()}
-        answers = self.request_each({name: nodes[name] for name in queries}, messages, timeout)
-        return cast("dict[str, reports.Reply]", self._json(answers))
+        replies = self.request_each({name: nodes[name] for name in queries}, messages, timeout)
+        return cast("dict[str, reports.Reply]", self._json(replies))
 
     def faults(
         self, blocked: Mapping[str, list[str]], nodes: Mapping[str, Address], timeout: float
@@ -146,26 +146,26 @@ class AdminTransport:
         was no response within `timeout` seconds, so the change may have been applied.
         """
         message = m.Change(REQ, _ms(timeout), str(verb), msgspec.json.encode(body))
-        answer = self.ask({"": address}, message, timeout).get("")
-        if answer is None:
+        reply = self.ask({"": address}, message, timeout).get("")
+        if reply is None:
             return None
-        if isinstance(answer, m.Failed) and answer.code == DENIED:
-            raise Denied(answer.text)
-        if not isinstance(answer, m.Changed):
-            why = f"{address} rejected the request: {_rejection_text(answer)}"
+        if isinstance(reply, m.Failed) and reply.code == DENIED:
+            raise Denied(reply.text)
+        if not isinstance(reply, m.Changed):
+            why = f"{address} rejected the request: {_rejection_text(reply)}"
             return False, {"error": why, "try": ""}
-        return bool(answer.done), msgspec.json.decode(answer.body, type=dict[str, Any])
+        return bool(reply.done), msgspec.json.decode(reply.body, type=dict[str, Any])
 
     def backup(self, address: Address, into: str, timeout: float) -> tuple[reports.Backup, str]:
         """Ask one node to back itself up to a directory. On failure, return {} and the error."""
         empty = cast(reports.Backup, {})
-        answer = self.ask({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
-        if answer is None:
+        reply = self.ask({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
+        if reply is None:
             return empty, f"no response within {timeout:g} s; the backup may still complete"
-        if not isinstance(answer, m.StatusIs):
-            return empty, _rejection_text(answer)
+        if not isinstance(reply, m.StatusIs):
+            return empty, _rejection_text(reply)
         return msgspec.json.decode(
-            answer.body,
+            reply.body,
         ), ""
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
@@ -242,14 +242,14 @@ class AdminTransport:
         return socket
 
     @staticmethod
-    def _json(answers: Mapping[str, Message]) -> dict[str, dict[str, Any]]:
-        for answer in answers.values():
-            if isinstance(answer, m.Failed) and answer.code == DENIED:
-                raise Denied(answer.text)
+    def _json(replies: Mapping[str, Message]) -> dict[str, dict[str, Any]]:
+        for reply in replies.values():
+            if isinstance(reply, m.Failed) and reply.code == DENIED:
+                raise Denied(reply.text)
         return {
-            name: msgspec.json.decode(answer.body, type=dict[str, Any])
-            for name, answer in answers.items()
-            if isinstance(answer, m.StatusIs)
+            name: msgspec.json.decode(reply.body, type=dict[str, Any])
+            for name, reply in replies.items()
+            if isinstance(reply, m.StatusIs)
         }
 
 
@@ -279,8 +279,8 @@ def _resolve(left: dict[str, str]) -> dict[str, str]:
     return resolved
 
 
-def _rejection_text(answer: Message) -> str:
-    return answer.text if isinstance(answer, m.Failed) else "unexpected response"
+def _rejection_text(reply: Message) -> str:
+    return reply.text if isinstance(reply, m.Failed) else "unexpected response"
 
 
 def _read(
@@ -290,12 +290,12 @@ def _read(
     for socket in ready:
         frame = socket.recv()
         try:
-            *_, answers = decode_frame(frame, b"", TO_CLIENT)
+            *_, replies = decode_frame(frame, b"", TO_CLIENT)
         except Malformed:
             continue
         tag = frame_tag(frame)
-        if answers and isinstance(answers[0], m.OtherRing):
-            tag = answers.pop(0).tag
-        if answers and isinstance(answers[0], m.Answer) and answers[0].req == REQ:
-            responses[sockets[socket]] = _Response(answers[0], tag)
+        if replies and isinstance(replies[0], m.OtherRing):
+            tag = replies.pop(0).tag
+        if replies and isinstance(replies[0], m.Answer) and replies[0].req == REQ:
+            responses[sockets[socket]] = _Response(replies[0], tag)
     return responses

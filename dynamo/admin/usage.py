@@ -58,15 +58,15 @@ def hot_keys(
 ) -> tuple[dict[bytes, float], dict[str, str]]:
     """Return requests per second by full key, highest first, and why any node is left out."""
     nodes = connection.nodes()
-    answers = connection.transport.status(
+    replies = connection.transport.status(
         nodes, reports.HOT.about(match.hex()), connection.query_timeout
     )
-    missing = {n: TOO_OLD if n in answers else SILENT for n in nodes if not answers.get(n)}
+    missing = {n: TOO_OLD if n in replies else SILENT for n in nodes if not replies.get(n)}
     if len(missing) == len(nodes):
         raise Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
     rates: dict[bytes, float] = defaultdict(float)
-    for answer in answers.values():
-        for key, rate in answer.get("rates", {}).items():
+    for reply in replies.values():
+        for key, rate in reply.get("rates", {}).items():
             rates[bytes.fromhex(key)] += rate
     return dict(sorted(rates.items(), key=lambda item: -item[1])), missing
 
@@ -97,9 +97,9 @@ def _pages(
                 raise Unhealthy(f"partition {partition} cannot be read: {why}")
             work[usable[partition % len(usable)]].append(cursor)
         queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
-        answers = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)
+        replies = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)
         for name in work:
-            page = answers.get(name)
+            page = replies.get(name)
             failures[name] = failures[name] + 1 if page is None else 0
             if page is None:
                 if failures[name] >= ATTEMPTS:

@@ -69,7 +69,7 @@ def _ring(shell: Shell) -> Survey | None:
         shell.timeout = FIRST_ROUND_S
     try:
         ring = shell.connection.ring()
-        answers = shell.connection.transport.status(
+        replies = shell.connection.transport.status(
             ring.nodes, reports.STATUS, shell.connection.query_timeout
         )
     except ConnectionFailed:
@@ -77,4 +77,4 @@ def _ring(shell: Shell) -> Survey | None:
     except Denied as error:
         shell.say(f"Could not read the node versions: {error}")
         return None
-    return Survey(ring, {name: answers[name] for name in ring.nodes if name in answers})
+    return Survey(ring, {name: replies[name] for name in ring.nodes if name in replies})

@@ -88,8 +88,8 @@ class DemoRing:
 
     def _owners(self) -> list[tuple[str, ...]]:
         """Return the replicas of each partition. Failures do not change them."""
-        for answer in self._transport.ring(self.addresses, 5.0).values():
-            return unpack_owners(answer.owners, [member[0] for member in answer.members])
+        for reply in self._transport.ring(self.addresses, 5.0).values():
+            return unpack_owners(reply.owners, [member[0] for member in reply.members])
         return []
 
     # --- queries --------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ def replication(facts: Facts) -> Iterator[Finding]:
     ring = facts.survey.ring
     count = len(ring.nodes)
     # The ring reply caps n at the node count; each status reports the configured value.
-    rings = [answer.get("ring", {}) for answer in facts.survey.answers.values()]
+    rings = [reply.get("ring", {}) for reply in facts.survey.answers.values()]
     wanted = max((each.get("copies", 0) for each in rings), default=0)
     if count < max(wanted, ring.n):
         yield Finding(
@@ -110,8 +110,8 @@ def replication(facts: Facts) -> Iterator[Finding]:
 
 def hints(facts: Facts) -> Iterator[Finding]:
     now_s, old, unreachable = time.time(), {}, facts.survey.away
-    for name, answer in facts.hints.items():
-        for hint in answer["hints"]:
+    for name, reply in facts.hints.items():
+        for hint in reply["hints"]:
             target = hint["home"]
             age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
             away = target in unreachable
@@ -163,8 +163,8 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
         )
     yield from _behind(facts.survey.answers)
     away = facts.survey.away
-    for name, answer in facts.repair.items():
-        for peer, count in answer.get("missed", {}).items():
+    for name, reply in facts.repair.items():
+        for peer, count in reply.get("missed", {}).items():
             yield Finding(
                 f"{name} may lack keys in {plural(count, 'partition')}: it does not count "
                 f"toward their read quorums, and they cannot move, until it syncs with {peer}, "
@@ -174,13 +174,13 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
                 "replicas",
                 nodes=(name, peer),
             )
-        if answer["paused"]:
+        if reply["paused"]:
             yield Finding(
                 f"anti-entropy is paused on {name}", suggest.command("repair resume"), nodes=(name,)
             )
             continue
         ages_ms = {
-            (partition, peer): ms for partition, peer, ms, *_ in answer["pairs"] if peer not in away
+            (partition, peer): ms for partition, peer, ms, *_ in reply["pairs"] if peer not in away
         }
         (partition, peer), since_ms = max(ages_ms.items(), key=itemgetter(1), default=((0, ""), 0))
         age_s = since_ms / 1000
@@ -194,8 +194,8 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _behind(answers: Answers) -> Iterator[Finding]:
-    behind = {name: x["behind"] for name, x in answers.items() if x.get("behind", {}).get("arcs")}
+def _behind(replies: Answers) -> Iterator[Finding]:
+    behind = {name: x["behind"] for name, x in replies.items() if x.get("behind", {}).get("arcs")}
     if behind:
         left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
         yield Finding(
@@ -207,7 +207,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
             True,
             nodes=tuple(behind),
         )
-    counting = {name: x["counting"] for name, x in answers.items() if x.get("counting")}
+    counting = {name: x["counting"] for name, x in replies.items() if x.get("counting")}
     if counting:
         yield Finding(
             f"{join_words(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
@@ -239,9 +239,9 @@ def corruption(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-    for name, answer in facts.survey.answers.items():
-        if answer.get("corrupt") and name not in lost:
-            damaged = plural(answer["corrupt"], "corrupt record")
+    for name, reply in facts.survey.answers.items():
+        if reply.get("corrupt") and name not in lost:
+            damaged = plural(reply["corrupt"], "corrupt record")
             yield Finding(
                 f"{name} has quarantined {damaged}, awaiting repair from another replica",
                 f"{suggest.from_node(WAIT_COMMAND)}; if this persists, "
@@ -254,8 +254,8 @@ def corruption(facts: Facts) -> Iterator[Finding]:
 
 
 def losses(facts: Facts) -> Iterator[Finding]:
-    for name, answer in facts.survey.answers.items():
-        if gone := gone_keys(answer):
+    for name, reply in facts.survey.answers.items():
+        if gone := gone_keys(reply):
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(gone)}, and no other node has them",
                 "restore them from a backup if you have one, then run "
@@ -264,7 +264,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
                 DEGRADED,
                 nodes=(name,),
             )
-        if (gaps := answer.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
+        if (gaps := reply.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
                 "restoring them",
@@ -309,10 +309,10 @@ def _bring_back(away: list[str]) -> str:
 
 
 def transfers(facts: Facts) -> Iterator[Finding]:
-    for name, answer in facts.transfers.items():
+    for name, reply in facts.transfers.items():
         stuck = [
             item
-            for item in answer.get("transfers", ())
+            for item in reply.get("transfers", ())
             if item.get("stalled") and item["since_ms"] > TRANSFER_S * 1000
         ]
         if stuck:

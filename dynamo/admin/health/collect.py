@@ -26,7 +26,7 @@ def collect_basic(connection: AdminConnection) -> Facts:
             )
         )
     facts = Facts(ring_survey, membership(connection, ring_survey))
-    if any(answer.get("corrupt") for answer in ring_survey.answers.values()):
+    if any(reply.get("corrupt") for reply in ring_survey.answers.values()):
         # Find out whether the corrupt keys can still be repaired.
         return facts._replace(repair=query_supported(connection, ring_survey, reports.REPAIR))
     return facts
@@ -67,4 +67,4 @@ def query_supported(
     connection: AdminConnection, survey: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query, dropping the empty replies of nodes that do not support it."""
-    return {name: answer for name, answer in ask_those(connection, survey, what).items() if answer}
+    return {name: reply for name, reply in ask_those(connection, survey, what).items() if reply}

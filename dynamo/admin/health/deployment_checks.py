@@ -13,8 +13,8 @@ SEEDS_SHOWN = 3
 
 def bootstrap(facts: Facts) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
-    answers = facts.survey.answers
-    if foreign := {name for answer in answers.values() for name in answer.get("foreign", ())}:
+    replies = facts.survey.answers
+    if foreign := {name for reply in replies.values() for name in reply.get("foreign", ())}:
         rejected = tuple(sorted(foreign, key=natural_order))
         yield Finding(
             "two separate rings have this name and secret: nodes are rejecting "
@@ -26,7 +26,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
             CRITICAL,
             nodes=rejected,
         )
-    for name in [name for name, answer in answers.items() if answer.get("sole_founder")]:
+    for name in [name for name, reply in replies.items() if reply.get("sole_founder")]:
         others = [
             member["peer"]
             for other, member in facts.membership.members.items()
@@ -48,9 +48,9 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
 def ignored_settings(facts: Facts) -> Iterator[Finding]:
     """Report configured values that the ring's stored settings override."""
     nodes: dict[tuple[str, int, int], list[str]] = {}
-    for node, answer in facts.survey.answers.items():
-        for name, value in answer.get("ignored_settings", {}).items():
-            nodes.setdefault((name, value, answer["settings"][name]), []).append(node)
+    for node, reply in facts.survey.answers.items():
+        for name, value in reply.get("ignored_settings", {}).items():
+            nodes.setdefault((name, value, reply["settings"][name]), []).append(node)
     for (name, value, stored), names in nodes.items():
         yield Finding(
             f"{name} = {value} is configured on {join_words(names)}, but the ring uses "

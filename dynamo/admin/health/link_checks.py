@@ -108,7 +108,7 @@ def speed(facts: Facts) -> Iterator[Finding]:
 
 def _lagging(survey: Survey) -> dict[str, int]:
     """Return the event loop lag of the nodes that report much more of it than the others."""
-    late = {name: answer.get("late_ms", 0) for name, answer in survey.answers.items()}
+    late = {name: reply.get("late_ms", 0) for name, reply in survey.answers.items()}
     return {
         name: ms
         for name, ms in late.items()
@@ -235,8 +235,8 @@ def _stuck(ways: list[ProbeStats]) -> bool:
 
 def is_one_way(survey: Survey, one: str, other: str) -> bool:
     """Whether the link between two nodes carries traffic in one direction at most."""
-    answers = survey.answers
-    if answers[one]["peers"].get(other) != "down" != answers[other]["peers"].get(one):
+    replies = survey.answers
+    if replies[one]["peers"].get(other) != "down" != replies[other]["peers"].get(one):
         return False
     both = probe_stats(survey, one, other), probe_stats(survey, other, one)
     return all(each is not None and each.unanswered >= UNANSWERED_MIN for each in both)

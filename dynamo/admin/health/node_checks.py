@@ -48,7 +48,7 @@ def availability(facts: Facts) -> Iterator[Finding]:
         live = max(live, *map(len, sides))
     gone = f"{describe_unavailable(survey)}; " if away else ""
     full = [name for name in survey.disk_full if name not in away]
-    drained = [name for name, answer in survey.answers.items() if answer.get("draining")]
+    drained = [name for name, reply in survey.answers.items() if reply.get("draining")]
     if live < survey.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
         yield Finding(
@@ -129,9 +129,9 @@ def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
 
     The ring does not accept the new address of such a node, so it cannot be asked directly.
     """
-    for answer in survey.answers.values():
-        if theirs := answer.get("refused_settings", {}).get(name):
-            ours: dict[str, Any] = dict(answer["settings"])
+    for reply in survey.answers.values():
+        if theirs := reply.get("refused_settings", {}).get(name):
+            ours: dict[str, Any] = dict(reply["settings"])
             keys = [key for key in SHARED_SETTINGS if theirs[key] != ours[key]]
             if "n" in keys:  # the default r and w follow n
                 keys = [key for key in keys if key not in ("r", "w")]
@@ -196,10 +196,10 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             nodes=tuple(chain(*sides)),
         )
     for name in survey.ring.nodes:
-        state, answers = survey.state(name), name in survey.answers and name not in locked_out
-        if (state == "up" and answers) or (len(sides) > 1 and answers):
+        state, responds = survey.state(name), name in survey.answers and name not in locked_out
+        if (state == "up" and responds) or (len(sides) > 1 and responds):
             continue
-        level = DEGRADED if state == "down" or not answers else RECOVERING
+        level = DEGRADED if state == "down" or not responds else RECOVERING
         goes = facts.membership.transition(name) in GONE  # expected once its partitions have moved
         fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
@@ -210,9 +210,9 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             fix = _upgrade_fix([name])
         elif refused := _refused_settings(survey, name):
             fix = f"set {refused[1]} for {name}, and restart it"
-        elif state == "down" and not answers:
+        elif state == "down" and not responds:
             fix = _down_node_fix(survey, name)
-        elif not answers and survey.probes.get(name) == SILENT and survey.is_up_for_peers(name):
+        elif not responds and survey.probes.get(name) == SILENT and survey.is_up_for_peers(name):
             fix = (
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
                 "or run the command on a member's machine"
@@ -224,7 +224,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             )
         yield Finding(
             f"{name} responds to this command, but most nodes consider it {state}"
-            if answers
+            if responds
             else describe_absence(survey, name),
             fix,
             "all keys are readable and writable, and missed writes are stored as hints",
@@ -277,7 +277,7 @@ def directories(facts: Facts) -> Iterator[Finding]:
 
 
 def requests(facts: Facts) -> Iterator[Finding]:
-    drained = [name for name, answer in facts.survey.answers.items() if answer.get("draining")]
+    drained = [name for name, reply in facts.survey.answers.items() if reply.get("draining")]
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
@@ -342,9 +342,9 @@ def versions(facts: Facts) -> Iterator[Finding]:
 
 def settings(facts: Facts) -> Iterator[Finding]:
     nodes_by_value: dict[str, dict[Any, list[str]]] = {}
-    for node, answer in facts.survey.answers.items():
-        here = answer.get("settings")  # a node of an older version tells none
-        for name, value in ({**here, "durability": answer["durability"]} if here else {}).items():
+    for node, reply in facts.survey.answers.items():
+        here = reply.get("settings")  # a node of an older version tells none
+        for name, value in ({**here, "durability": reply["durability"]} if here else {}).items():
             nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)
     for name, groups in nodes_by_value.items():
         if len(groups) < 2:

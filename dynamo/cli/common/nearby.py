@@ -129,23 +129,23 @@ def _responding(
     """The rings that answer at these addresses, by what tells them apart whatever their names."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
     question = m.Ring(1, int(PROBE_TIMEOUT_S * 1000), 0)
-    answers = transport.ask(asked, question, PROBE_TIMEOUT_S) if asked else {}
+    replies = transport.ask(asked, question, PROBE_TIMEOUT_S) if asked else {}
     rings: dict[str, LocalRing] = {}
     for at in asked:
-        answer = answers.get(at)
-        if isinstance(answer, m.RingIs) and (tag := _tag(at, key)):
-            rings.setdefault(tag, _local_ring(at, answer))
+        reply = replies.get(at)
+        if isinstance(reply, m.RingIs) and (tag := _tag(at, key)):
+            rings.setdefault(tag, _local_ring(at, reply))
     return rings
 
 
-def _local_ring(at: str, answer: m.RingIs) -> LocalRing:
-    members = {f"{host}:{port}": name for name, host, port in answer.members}
+def _local_ring(at: str, reply: m.RingIs) -> LocalRing:
+    members = {f"{host}:{port}": name for name, host, port in reply.members}
     names = {name: place for place, name in members.items()}
     seeds = [
         names[name] for name in sorted(names, key=natural_order) if names[name].startswith("127.")
     ]
     url = f"dynamo://{','.join(seeds or [at])}"
-    return LocalRing(answer.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
+    return LocalRing(reply.cluster, sorted(names, key=natural_order), members.get(at, at), at, url)
 
 
 def _tag(at: str, key: str) -> str:

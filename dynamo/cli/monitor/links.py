@@ -79,17 +79,17 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
 
 def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
     entries = []
-    for one, answer in survey.answers.items():
+    for one, reply in survey.answers.items():
         for other in survey.ring.nodes:
             if other == one:
                 continue
             stats = probe_stats(survey, one, other)
             fields = stats._asdict() if stats else {}
-            state = answer["peers"].get(other)
+            state = reply["peers"].get(other)
             entries.append({"from": one, "to": other, "state": state, **fields})
     return {
         "links": entries,
-        "late_ms": {name: answer.get("late_ms") for name, answer in survey.answers.items()},
+        "late_ms": {name: reply.get("late_ms") for name, reply in survey.answers.items()},
         "silent": survey.silent,
         "findings": [finding.as_json() for finding in findings],
     }

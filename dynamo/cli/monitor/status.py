@@ -137,7 +137,7 @@ def _agreement(survey: Survey, membership: Membership) -> str:
         if membership.moving:  # views normally differ while partitions move
             return f" ({len(sides)} views)"
         return f" (not all agree: {sides_text(sides)})"
-    versions = {answer["ring"]["version"] for answer in survey.answers.values()}
+    versions = {reply["ring"]["version"] for reply in survey.answers.values()}
     return "" if len(versions) < 2 else f" (not all agree: {sorted(versions)})"
 
 
@@ -158,24 +158,24 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
 def _member_row(
     survey: Survey, membership: Membership, name: str, shares: tuple[float, float]
 ) -> tuple[Any, ...]:
-    answer = survey.answers.get(name)
+    reply = survey.answers.get(name)
     state = survey.state(name)
     shown = state.upper() if state == "down" else state
     silent_s = survey.silent_s(name)
     if state != "up" and silent_s is not None:
         shown += f" {duration_text(silent_s)}"
-    if answer is not None and state == "up" and not answer["ready"]:
+    if reply is not None and state == "up" and not reply["ready"]:
         shown += ", syncing"
-    if answer is not None and answer.get("draining"):
+    if reply is not None and reply.get("draining"):
         shown += ", drained"
     return (
         name,
         str(survey.ring.nodes[name]),
         show.text((shown, STATE_STYLES[state]), *_transition(membership, name)),
-        duration_text(answer["up_ms"] / 1000) if answer and "up_ms" in answer else "–",
-        _keys(answer) if answer else "–",
+        duration_text(reply["up_ms"] / 1000) if reply and "up_ms" in reply else "–",
+        _keys(reply) if reply else "–",
         *(f"{100 * share:.1f} %" for share in shares),
-        _hints_held(answer) if answer else "–",
+        _hints_held(reply) if reply else "–",
     )
 
 
@@ -200,13 +200,13 @@ def _unjoined_row(member: reports.Member) -> tuple[Any, ...]:
     return (member["node"], member["address"], shown, *("–" for _ in range(5)))
 
 
-def _keys(answer: reports.Status) -> str:
+def _keys(reply: reports.Status) -> str:
     """Format the key count, with "+" while counting is in progress."""
-    return f"{answer['keys']:,}{'+' if answer.get('counting') else ''}"
+    return f"{reply['keys']:,}{'+' if reply.get('counting') else ''}"
 
 
-def _hints_held(answer: reports.Status) -> str:
-    held = [f"{count:,} → {hint_target}" for hint_target, count in answer["hints"].items() if count]
+def _hints_held(reply: reports.Status) -> str:
+    held = [f"{count:,} → {hint_target}" for hint_target, count in reply["hints"].items() if count]
     return ", ".join(held) or "–"
 
 
@@ -245,22 +245,22 @@ def hints(shell: Shell) -> None:
     returns, and removed once the replica has it on disk.
     """
     ring_survey = survey(shell.connection)
-    answers = ask_those(shell.connection, ring_survey, reports.HINTS)
-    total = sum(hint["count"] for answer in answers.values() for hint in answer["hints"])
+    replies = ask_those(shell.connection, ring_survey, reports.HINTS)
+    total = sum(hint["count"] for reply in replies.values() for hint in reply["hints"])
     if shell.json:
-        shell.emit({"hints": total, "nodes": list(answers.values()), "silent": ring_survey.silent})
+        shell.emit({"hints": total, "nodes": list(replies.values()), "silent": ring_survey.silent})
         return
-    shell.print(show.text(_hint_summary(ring_survey, answers, total)))
-    rows = list(_hint_rows(ring_survey, answers))
+    shell.print(show.text(_hint_summary(ring_survey, replies, total)))
+    rows = list(_hint_rows(ring_survey, replies))
     if rows:
         shell.print()
         columns = ("HELD BY", "FOR", "SEEN AS", ">HINTS", ">BYTES", ">OLDEST")
         shell.print(show.table(columns, rows))
 
 
-def _hint_rows(survey: Survey, answers: dict[str, reports.Hints]) -> Any:
-    for name, answer in answers.items():
-        for hint in answer["hints"]:
+def _hint_rows(survey: Survey, replies: dict[str, reports.Hints]) -> Any:
+    for name, reply in replies.items():
+        for hint in reply["hints"]:
             # The holder's own view: that is what its delivery waits for.
             state = survey.answers[name]["peers"].get(hint["home"], "down")
             since = hint.get("oldest_wall_ms")
@@ -274,26 +274,26 @@ def _hint_rows(survey: Survey, answers: dict[str, reports.Hints]) -> Any:
             )
 
 
-def _hint_summary(survey: Survey, answers: dict[str, reports.Hints], total: int) -> str:
+def _hint_summary(survey: Survey, replies: dict[str, reports.Hints], total: int) -> str:
     waiting: Counter[str] = Counter()
-    for hint in (hint for answer in answers.values() for hint in answer["hints"]):
+    for hint in (hint for reply in replies.values() for hint in reply["hints"]):
         waiting[hint["home"]] += hint["count"]
     if not total:
         text = "No pending hints: every write has reached all its replicas or is in flight."
     else:
-        size = sum(hint["bytes"] for answer in answers.values() for hint in answer["hints"])
+        size = sum(hint["bytes"] for reply in replies.values() for hint in reply["hints"])
         hint_targets = sorted(waiting, key=natural_order)
         each = join_words(
             f"{waiting[hint_target]:,} for {hint_target}" for hint_target in hint_targets
         )
         text = f"{plural(total, 'hint')} pending ({size_text(size)})"
         text += f" for {hint_targets[0]}." if len(hint_targets) == 1 else f": {each}."
-    created = sum(answer.get("created", 0) for answer in answers.values())
-    delivered = sum(answer.get("delivered", 0) for answer in answers.values())
-    refused = sum(answer.get("refused", 0) for answer in answers.values())
+    created = sum(reply.get("created", 0) for reply in replies.values())
+    delivered = sum(reply.get("delivered", 0) for reply in replies.values())
+    refused = sum(reply.get("refused", 0) for reply in replies.values())
     text += f" Since the nodes started: {created:,} created, {delivered:,} delivered"
     text += f", {refused:,} refused." if refused else "."
-    if rerouted := sum(answer.get("rerouted", 0) for answer in answers.values()):
+    if rerouted := sum(reply.get("rerouted", 0) for reply in replies.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
     if survey.silent:
         text += f" Not counted: {join_words(survey.silent)}, which did not respond."
