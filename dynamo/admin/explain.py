@@ -20,13 +20,13 @@ def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView
     """Fetch and merge every responding node's version of a full key."""
     replies = ask_those(connection, survey, reports.KEY.about(full.hex()))
     # Releases before 0.4.0 reply to a grouped key with an error.
-    answers = {name: reply for name, reply in replies.items() if "owners" in reply}
-    if not answers:
+    details = {name: reply for name, reply in replies.items() if "owners" in reply}
+    if not details:
         raise Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: reply["peers"] for name, reply in survey.answers.items()}
-    return key_view.view_of(answers, survey.states(), peers, int(time.time() * 1000))
+    return key_view.view_of(details, survey.states(), peers, int(time.time() * 1000))
 
 
 def role(version: NodeVersion) -> str:

@@ -42,9 +42,9 @@ class DuplicateProcess(NamedTuple):
     """
 
     name: str
-    member: str  # the address of the one that the ring works with
+    member: str  # the address of the process that the ring uses
     address: str
-    unreplicated_keys: int | None  # None if it does not answer
+    unreplicated_keys: int | None  # None if it does not respond
 
     @property
     def what(self) -> str:
@@ -70,7 +70,7 @@ class DuplicateProcess(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """The ring, and STATUS of every member that answered."""
+    """The ring, and STATUS of every member that responded."""
 
     ring: Topology
     answers: Answers
@@ -93,7 +93,7 @@ class Survey(NamedTuple):
 
     @property
     def silent(self) -> list[str]:
-        """Members that did not answer."""
+        """Members that did not respond."""
         return [name for name in self.ring.nodes if name not in self.answers]
 
     @property
@@ -113,7 +113,7 @@ class Survey(NamedTuple):
         if name in self.locked_out:
             return "down"
         majority = max(STATES, key=lambda state: votes[state])
-        # It answered nobody here, though its peers have heard it lately.
+        # It did not respond to this survey, although its peers consider it up.
         return "suspect" if majority == "up" and not responded else majority
 
     def is_up_for_peers(self, name: str) -> bool:
@@ -232,7 +232,7 @@ class Survey(NamedTuple):
         return groups
 
     def are_connected(self, one: str, other: str) -> bool:
-        """Whether one of two nodes that answered has heard the other lately."""
+        """Whether at least one of two responding nodes does not consider the other down."""
         views = (self.answers[one]["peers"].get(other), self.answers[other]["peers"].get(one))
         return any(view != "down" for view in views)
 
@@ -278,7 +278,7 @@ def survey(connection: AdminConnection) -> Survey:
     }
     if late and connection.query_timeout > first:
         ring_survey = _with_replies(connection, ring_survey, late, connection.query_timeout - first)
-    # In the order of names, whoever was quickest.
+    # In order of name, regardless of which node responded first.
     ordered = {
         name: ring_survey.answers[name] for name in ring.nodes if name in ring_survey.answers
     }

@@ -145,7 +145,7 @@ def _upgrade_fix(names: list[str]) -> str:
 
 
 def _down_node_fix(survey: Survey, name: str) -> str:
-    """What to do about a node that is down and does not answer."""
+    """What to do about a node that is down and does not respond."""
     address = survey.ring.nodes[name]
     start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT_COMMAND)}"
     lost = (
@@ -343,7 +343,7 @@ def versions(facts: Facts) -> Iterator[Finding]:
 def settings(facts: Facts) -> Iterator[Finding]:
     nodes_by_value: dict[str, dict[Any, list[str]]] = {}
     for node, reply in facts.survey.answers.items():
-        here = reply.get("settings")  # a node of an older version tells none
+        here = reply.get("settings")  # older versions do not report them
         for name, value in ({**here, "durability": reply["durability"]} if here else {}).items():
             nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)
     for name, groups in nodes_by_value.items():
@@ -383,7 +383,7 @@ def clocks(facts: Facts) -> Iterator[Finding]:
     if len(ahead) < 2:
         return
     middle = sorted(ahead.values())[(len(ahead) - 1) // 2]  # as nodes have it: see `ringtime`
-    # In whole seconds: `what` shall not change with how long the answers took.
+    # In whole seconds: `what` must not vary with the latency of the replies.
     off = {
         name: duration_text(round(abs(ahead_s - middle)) or 1)
         for name, ahead_s in ahead.items()

@@ -126,7 +126,7 @@ def _files() -> dict[str, tuple[Address, str, Path]]:
 def _responding(
     transport: AdminTransport, key: str, places: Mapping[str, Address]
 ) -> dict[str, LocalRing]:
-    """The rings that answer at these addresses, by what tells them apart whatever their names."""
+    """Return the rings that respond at these addresses, by cluster tag."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
     question = m.Ring(1, int(PROBE_TIMEOUT_S * 1000), 0)
     replies = transport.ask(asked, question, PROBE_TIMEOUT_S) if asked else {}

@@ -77,14 +77,14 @@ def _rings(diagram: RingDiagram) -> Iterator[str]:
 
 
 def _thicknesses(depth: int) -> list[float]:
-    """The first owner gets the widest ring, each further one less."""
+    """The primary gets the widest ring, and each further replica a narrower one."""
     parts = [1.0 if not place else 0.45 for place in range(depth)]
     room = OUTER - INNER - GAP * (depth - 1)
     return [room * part / sum(parts) for part in parts]
 
 
 def _paths(diagram: RingDiagram, place: int, outer: float, inner: float) -> dict[str, str]:
-    """Per owner, all its arcs at this place as one path."""
+    """Draw one path per node, for its sectors at this position of the preference list."""
     count = len(diagram.cells)
     sectors: dict[str, list[str]] = {}
     for name, first, last in _runs(diagram, place, apart=count <= LINED_MAX):
