@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar, cast, overload
+from typing import Any, Generic, TypeVar, cast, overload
 
 from dynamo.client.api.virtual import (
     VirtualAsyncBucket,
@@ -36,6 +36,7 @@ from dynamo.testing.fakewaits import Alarm
 
 T = TypeVar("T")
 D = TypeVar("D")
+B = TypeVar("B")
 
 __all__ = ["Call", "FakeAsyncBucket", "FakeAsyncClient", "FakeBucket", "FakeClient"]
 
@@ -171,47 +172,69 @@ class FaultInjection(View[T]):
         self._fake.notify()
 
 
-class FakeBucket(FaultInjection[T], VirtualBucket[T]):
-    """One bucket of a `FakeClient`."""
+class FakeViews(FaultInjection[T], Generic[T, B]):
+    """Declares that the views of a fake, whose class is B, are fakes too."""
 
     __slots__ = ()
 
-    def _view(self) -> Callable[..., Any]:
-        return FakeBucket
-
     @overload
-    def bucket(
-        self,
+    def bucket(  # type: ignore[misc]
+        self: FakeBucket[Any],
         name: str,
         type: type[D],
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> FakeBucket[D]: ...
     @overload
-    def bucket(
-        self,
+    def bucket(  # type: ignore[misc]
+        self: FakeBucket[Any],
         name: str,
         type: None = None,
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> FakeBucket[Any]: ...
+    @overload
+    def bucket(  # type: ignore[misc]
+        self: FakeAsyncBucket[Any],
+        name: str,
+        type: type[D],
+        codec: str | Codec | None = None,
+        merge: Merge | None = None,
+    ) -> FakeAsyncBucket[D]: ...
+    @overload
+    def bucket(  # type: ignore[misc]
+        self: FakeAsyncBucket[Any],
+        name: str,
+        type: None = None,
+        codec: str | Codec | None = None,
+        merge: Merge | None = None,
+    ) -> FakeAsyncBucket[Any]: ...
     def bucket(
         self,
         name: str,
         type: Any = None,  # noqa: A002 - as in `dynamo.Bucket`
         codec: str | Codec | None = None,
         merge: Merge | None = None,
-    ) -> FakeBucket[Any]:
+    ) -> Any:
         """Another bucket of the same fake."""
-        return cast(FakeBucket[Any], self._bucket(name, type, codec, merge))
+        return self._bucket(name, type, codec, merge)
 
-    def group(self, name: str | bytes) -> FakeBucket[T]:
+    def group(self, name: str | bytes) -> B:
         """One group of this bucket."""
-        return cast(FakeBucket[T], self._grouped(name))
+        return cast(B, self._grouped(name))
 
-    def with_options(self, **options: Any) -> FakeBucket[T]:
+    def with_options(self, **options: Any) -> B:
         """The same bucket with other defaults for its calls."""
-        return cast(FakeBucket[T], self._with_options(options))
+        return cast(B, self._with_options(options))
+
+
+class FakeBucket(FakeViews[T, "FakeBucket[T]"], VirtualBucket[T]):
+    """One bucket of a `FakeClient`."""
+
+    __slots__ = ()
+
+    def _view(self) -> Callable[..., Any]:
+        return FakeBucket
 
 
 class FakeClient(FakeBucket[Any], VirtualClient):
@@ -262,47 +285,13 @@ class _AsyncDriver(FakeDriver):
         return asyncio.get_running_loop().call_later(seconds, self._finish, op)
 
 
-class FakeAsyncBucket(FaultInjection[T], VirtualAsyncBucket[T]):
+class FakeAsyncBucket(FakeViews[T, "FakeAsyncBucket[T]"], VirtualAsyncBucket[T]):
     """One bucket of a `FakeAsyncClient`."""
 
     __slots__ = ()
 
     def _view(self) -> Callable[..., Any]:
         return FakeAsyncBucket
-
-    @overload
-    def bucket(
-        self,
-        name: str,
-        type: type[D],
-        codec: str | Codec | None = None,
-        merge: Merge | None = None,
-    ) -> FakeAsyncBucket[D]: ...
-    @overload
-    def bucket(
-        self,
-        name: str,
-        type: None = None,
-        codec: str | Codec | None = None,
-        merge: Merge | None = None,
-    ) -> FakeAsyncBucket[Any]: ...
-    def bucket(
-        self,
-        name: str,
-        type: Any = None,  # noqa: A002 - as in `dynamo.AsyncBucket`
-        codec: str | Codec | None = None,
-        merge: Merge | None = None,
-    ) -> FakeAsyncBucket[Any]:
-        """Another bucket of the same fake."""
-        return cast(FakeAsyncBucket[Any], self._bucket(name, type, codec, merge))
-
-    def group(self, name: str | bytes) -> FakeAsyncBucket[T]:
-        """One group of this bucket."""
-        return cast(FakeAsyncBucket[T], self._grouped(name))
-
-    def with_options(self, **options: Any) -> FakeAsyncBucket[T]:
-        """The same bucket with other defaults for its calls."""
-        return cast(FakeAsyncBucket[T], self._with_options(options))
 
 
 class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
