@@ -46,30 +46,30 @@ class Collector:
 
     def collect(self) -> Iterator[Any]:
         """Yield all metric families. Called by prometheus_client."""
-        found = {name: client.metrics() for name, client in self._clients.items()}
-        return Families(list(_families(found))).collect()
+        metrics = {name: client.metrics() for name, client in self._clients.items()}
+        return Families(list(_families(metrics))).collect()
 
 
-def _families(found: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str, Samples]]:
-    told = found.items()
+def _families(metrics: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str, Samples]]:
+    clients = metrics.items()
     requests = [
         [{"client": name, "kind": kind, "outcome": outcome}, count]
-        for name, metrics in told
+        for name, metrics in clients
         for kind, outcomes in metrics["requests"].items()
         for outcome, count in outcomes.items()
     ]
     yield "dynamo_client_requests", "counter", "Requests by kind and outcome", requests
     spans = [
         [{"client": name, "kind": kind}, _buckets(latency), latency["sum"]]
-        for name, metrics in told
+        for name, metrics in clients
         for kind, latency in metrics["latency"].items()
     ]
     yield "dynamo_client_request_seconds", "histogram", "Request latency", spans
     for kind, names in (("counter", EVENTS), ("gauge", GAUGES)):
         for event, about in names.items():
-            samples: Samples = [[{"client": name}, metrics[event]] for name, metrics in told]
+            samples: Samples = [[{"client": name}, metrics[event]] for name, metrics in clients]
             yield f"dynamo_client_{event}", kind, about, samples
-    yield from _nodes(told)
+    yield from _nodes(clients)
 
 
 def _buckets(latency: dict[str, Any]) -> Samples:
@@ -79,7 +79,9 @@ def _buckets(latency: dict[str, Any]) -> Samples:
     ]
 
 
-def _nodes(told: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, str, str, Samples]]:
+def _nodes(
+    clients: Iterable[tuple[str, dict[str, Any]]],
+) -> Iterator[tuple[str, str, str, Samples]]:
     about = {
         "latency": ("latency_seconds", "Moving average of the node's response time"),
         "avoided": ("avoided", "1 while the client prefers other nodes to this one"),
@@ -87,7 +89,7 @@ def _nodes(told: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, st
     for figure, (shown, text) in about.items():
         samples: Samples = [
             [{"client": name, "node": node}, float(health[figure])]
-            for name, metrics in told
+            for name, metrics in clients
             for node, health in metrics["nodes"].items()
         ]
         yield f"dynamo_client_node_{shown}", "gauge", text, samples

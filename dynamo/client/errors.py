@@ -56,7 +56,7 @@ MAYBE_APPLIED = "It may have been applied"
 _ARGS = vars(BaseException)["args"]  # the arguments as given, without the hint
 
 
-class Here:
+class LocalFunction:
     """A process-local function: it survives copying, and becomes None when pickled."""
 
     __slots__ = ("_function",)
@@ -67,10 +67,10 @@ class Here:
     def __call__(self, *args: Any) -> Any:
         return self._function(*args)
 
-    def __copy__(self) -> Here:
+    def __copy__(self) -> LocalFunction:
         return self
 
-    def __deepcopy__(self, memo: Any) -> Here:
+    def __deepcopy__(self, memo: Any) -> LocalFunction:
         return self
 
     def __reduce__(self) -> Any:
@@ -90,14 +90,14 @@ def _made_again(kind: type[DynamoError], given: tuple[Any, ...], args: tuple[Any
 
 def portable(failed: Mapping[Any, Exception]) -> dict[Any, Exception]:
     """Make errors safe to pickle, replacing third-party ones that are not with their text."""
-    found = dict(failed)
+    errors = dict(failed)
     for key, error in failed.items():
         if not isinstance(error, DynamoError):
             try:
                 copy(error)  # copying uses the same protocol as pickle
             except Exception:
-                found[key] = DynamoError(f"{type(error).__qualname__}: {error}")
-    return found
+                errors[key] = DynamoError(f"{type(error).__qualname__}: {error}")
+    return errors
 
 
 class DynamoError(Exception):
@@ -313,7 +313,7 @@ class ConflictError(DynamoError):
     it with the asyncio client).
     """
 
-    _resolve: Here | None
+    _resolve: LocalFunction | None
 
     def __init__(
         self,
@@ -329,7 +329,7 @@ class ConflictError(DynamoError):
         self.key = key
         self.siblings = list(siblings)
         self.context = cast("Context", context)  # None only when rebuilt from `args`
-        self._resolve = None if resolve is None else Here(resolve)
+        self._resolve = None if resolve is None else LocalFunction(resolve)
 
     def resolve(self, value: Any, *, ttl: float | timedelta | None = None) -> Any:
         """Replace the siblings with `value`. Values written since the read are kept.

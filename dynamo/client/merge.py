@@ -80,8 +80,8 @@ def intersection(siblings: Sequence[Any]) -> Any:
     first, *others = siblings
     if kind is dict:
         return {key: item for key, item in first.items() if all(key in other for other in others)}
-    common = [item for item in first if all(item in other for other in others)]
-    return set(common) if kind is set else common
+    shared = [item for item in first if all(item in other for other in others)]
+    return set(shared) if kind is set else shared
 
 
 def greatest(by: Callable[[Any], Any]) -> Merge:

@@ -33,7 +33,7 @@ _clients: WeakSet[Inherited] = WeakSet()
 _kept: list[object] = []
 
 
-def freed_in_children(lock: Any) -> Any:
+def reset_on_fork(lock: Any) -> Any:
     """Register a lock to be reset in forked children, and return it."""
     _locks.add(lock)
     return lock
@@ -47,7 +47,7 @@ def keep(thing: object) -> None:
     _kept.append(thing)
 
 
-def told_of_forks(client: Inherited) -> None:
+def notify_on_fork(client: Inherited) -> None:
     """Call `client.forked()` in every forked child, without keeping the client alive."""
     _clients.add(client)
 
@@ -74,7 +74,7 @@ class ForkCounter:
     pid = os.getpid()
     _noticing: ClassVar[dict[int, threading.RLock]] = {}  # by pid, so never the parent's lock
     # Held while a client moves to a new process or event loop.
-    arriving: threading.RLock = freed_in_children(threading.RLock())
+    arriving: threading.RLock = reset_on_fork(threading.RLock())
 
     @classmethod
     def forked(cls) -> None:
@@ -131,7 +131,7 @@ def creation_line() -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-def unseen(summary: str) -> Callable[[], None]:
+def failure_logger(summary: str) -> Callable[[], None]:
     """Return a callback that logs unchecked failures and the line that received them."""
     return partial(_log_unseen, summary, creation_line())
 

@@ -164,7 +164,7 @@ def _cookie(headers: Headers, name: str) -> str | None:
     """Find a cookie. `SimpleCookie` would stop at the first malformed one."""
     text = b";".join(value for header, value in headers if header == b"cookie").decode("latin-1")
     pairs = (pair.strip().partition("=") for pair in text.split(";"))
-    return next((value for found, _, value in pairs if found == name), None)
+    return next((value for key, _, value in pairs if key == name), None)
 
 
 def _vary_on_cookie(headers: Headers) -> None:

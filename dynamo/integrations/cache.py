@@ -110,8 +110,8 @@ class Cache:
     def get_many(self, keys: Iterable[str]) -> dict[str, bytes]:
         names = {self._key(key): key for key in keys}
         with request():
-            found = _checked(self._bucket.get_many(names)).found
-        return {key: found[stored] for stored, key in names.items() if stored in found}
+            values = _checked(self._bucket.get_many(names)).found
+        return {key: values[stored] for stored, key in names.items() if stored in values}
 
     def set_many(self, items: Mapping[str, bytes], ttl: Ttl) -> None:
         if _is_expired(ttl):

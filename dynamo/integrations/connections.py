@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 from dynamo.client.api.blocking import Bucket, Client, connect
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import DEFAULT_URL, Options, parse_url
-from dynamo.client.origin import ForkCounter, after_atexit, freed_in_children
+from dynamo.client.origin import ForkCounter, after_atexit, reset_on_fork
 
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
@@ -23,7 +23,7 @@ Store = Bucket[Any] | str | os.PathLike[str] | None
 # A directory takes no options, and its node has no replica to fail over to.
 DIRECTORY_TIMEOUT_S = 10
 
-_lock = freed_in_children(threading.RLock())
+_lock = reset_on_fork(threading.RLock())
 # By process id too, because a forked worker must open an embedded ring to keep it running.
 _clients: dict[tuple[int, str], Client] = {}
 

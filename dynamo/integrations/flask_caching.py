@@ -70,8 +70,8 @@ class DynamoCache(BaseCache):
         return self.inc(key, -delta)
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._cache.get_many(keys)
-        return [self._load(found.get(key)) for key in keys]
+        payloads = self._cache.get_many(keys)
+        return [self._load(payloads.get(key)) for key in keys]
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         items = {key: self._dump(key, value) for key, value in mapping.items()}

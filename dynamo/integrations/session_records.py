@@ -89,11 +89,11 @@ def read(calls: CallContext, key: str, pr: Level | None = None) -> Flow[Stored]:
     """Read a session id and merge its siblings."""
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(), ReadOptions(r=pr, pr=pr))
     yield op
-    answer: m.GetOk = answered(op)
-    siblings = list(_decode(answer.values))
+    response: m.GetOk = answered(op)
+    siblings = list(_decode(response.values))
     record = merge(siblings)
     expired = 0 < record.expires_ms <= calls.clock.wall_ms()
-    return Stored(record, answer.context, bool(siblings) and not record.ended and not expired)
+    return Stored(record, response.context, bool(siblings) and not record.ended and not expired)
 
 
 def write(

@@ -31,7 +31,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
-from dynamo.testing.fakedriver import Call, FakeDriver, Rule
+from dynamo.testing.fakedriver import Call, FakeTransport, Rule
 from dynamo.testing.fakewaits import Alarm
 
 T = TypeVar("T")
@@ -50,16 +50,16 @@ class FaultInjection(View[T]):
     __slots__ = ()
 
     def __init__(
-        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
+        self, driver: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
-        super().__init__(core, options, coder, merge, name)
-        self._fake.decoders.setdefault(name, coder.decode)
+        super().__init__(driver, options, coder, merge, name)
+        self._transport.decoders.setdefault(name, coder.decode)
 
     @property
-    def _fake(self) -> FakeDriver:
-        return cast(FakeDriver, self._core.driver)
+    def _transport(self) -> FakeTransport:
+        return cast(FakeTransport, self._core.transport)
 
-    def _tell(
+    def _add_rule(
         self,
         text: str,
         key: Key | None,
@@ -75,15 +75,17 @@ class FaultInjection(View[T]):
             )
         full = None if key is None else self._calls.full_key(key)
         about = "any key" if key is None else repr(key)
-        self._fake.rules.append(Rule(f"{text} {about}", full, op or "", times, act))
+        self._transport.rules.append(Rule(f"{text} {about}", full, op or "", times, act))
 
     def conflict(self, key: Key, *values: T) -> None:
         """Replace a key's value with siblings, given newest first, as after concurrent writes."""
         if len(values) < 2:
             raise ConfigurationError(f"a conflict has at least two values, not {len(values)}")
         payloads = [self._calls.coder.encode(key, value) for value in values]
-        self._fake.store.replace(self._calls.full_key(key), payloads, self._calls.clock.wall_ms())
-        self._fake.notify()
+        self._transport.store.replace(
+            self._calls.full_key(key), payloads, self._calls.clock.wall_ms()
+        )
+        self._transport.notify()
 
     def overtake(self, key: Key, value: T, *, times: int | None = 1) -> None:
         """Simulate another client overwriting the key just before this client's next put.
@@ -93,9 +95,9 @@ class FaultInjection(View[T]):
         payload = self._calls.coder.encode(key, value)
 
         def act(op: Op) -> None:
-            self._fake.store.replace(op.key, [payload], self._calls.clock.wall_ms())
+            self._transport.store.replace(op.key, [payload], self._calls.clock.wall_ms())
 
-        self._tell("overtake", key, "put", times, act)
+        self._add_rule("overtake", key, "put", times, act)
 
     def time_out(
         self,
@@ -112,7 +114,9 @@ class FaultInjection(View[T]):
         """
         if applied not in (None, True, False):
             raise ConfigurationError(f"applied must be True, False or None, not {applied!r}")
-        self._tell("time out", key, op, times, lambda op: self._fake.timed_out(op, applied))
+        self._add_rule(
+            "time out", key, op, times, lambda op: self._transport.timed_out(op, applied)
+        )
 
     def fail(
         self,
@@ -127,7 +131,7 @@ class FaultInjection(View[T]):
         The call has no effect, and `maybe_applied` is False. For QuorumTimeout, use `time_out`.
         """
         name = error.__name__ if isinstance(error, type) else type(error).__name__
-        self._tell(f"fail with {name}", key, op, times, self._fake.made(error))
+        self._add_rule(f"fail with {name}", key, op, times, self._transport.error_factory(error))
 
     def slow(
         self,
@@ -145,31 +149,31 @@ class FaultInjection(View[T]):
         if type(seconds) not in (int, float) or not seconds > 0:
             raise ConfigurationError(f"seconds must be above 0, not {seconds!r}")
         ms = max(1, round(seconds * 1000))
-        self._tell(f"be slow ({seconds:g} s) for", key, op, times, lambda op: ms)
+        self._add_rule(f"be slow ({seconds:g} s) for", key, op, times, lambda op: ms)
 
     def reset(self) -> None:
         """Remove all injected faults. Stored values are kept."""
-        self._fake.rules.clear()
+        self._transport.rules.clear()
 
     @property
     def pending(self) -> list[str]:
         """Descriptions of the injected faults whose `times` count is not used up yet."""
-        return [rule.text for rule in self._fake.rules if rule.times]
+        return [rule.text for rule in self._transport.rules if rule.times]
 
     @property
     def calls(self) -> list[Call]:
         """Every operation so far, oldest first. Clear the list to ignore a test's setup."""
-        return self._fake.calls
+        return self._transport.calls
 
     @property
     def now(self) -> float:
         """Virtual seconds since it was made."""
-        return self._fake.clock.at_ms / 1000
+        return self._transport.clock.at_ms / 1000
 
     def advance(self, seconds: Seconds) -> None:
         """Advance virtual time, which applies to TTLs and deadlines."""
-        self._fake.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
-        self._fake.notify()
+        self._transport.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
+        self._transport.notify()
 
 
 class FakeViews(FaultInjection[T], Generic[T, B]):
@@ -244,8 +248,8 @@ class FakeClient(FakeBucket[Any], VirtualClient):
 
     def __init__(self, *, seed: int = 0, **options: Any) -> None:
         resolved, merge, codec = _resolve(options)
-        VirtualClient.__init__(self, FakeDriver(seed), resolved, merge, codec)
-        self._fake.decoders[self.name] = self._calls.coder.decode
+        VirtualClient.__init__(self, FakeTransport(seed), resolved, merge, codec)
+        self._transport.decoders[self.name] = self._calls.coder.decode
 
 
 def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
@@ -256,18 +260,18 @@ def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
 # --- asyncio --------------------------------------------------------------------------------------
 
 
-class _AsyncDriver(FakeDriver):
+class _AsyncioFakeTransport(FakeTransport):
     """Delays each operation by a seeded random number of event loop iterations.
 
     With a fixed delay, tasks that modify one key would stay in lockstep and conflict until they all
     timed out, which does not happen on a real network.
     """
 
-    def promise(self) -> Any:
+    def create_future(self) -> Any:
         return asyncio.get_running_loop().create_future()
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        self._in(self.coin.randrange(TURNS_MAX), op, ended)
+        self._in(self.rng.randrange(TURNS_MAX), op, ended)
 
     def _in(self, turns: int, op: Op, ended: Callable[[Op], None]) -> None:
         if op.done:
@@ -301,5 +305,5 @@ class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
 
     def __init__(self, *, seed: int = 0, **options: Any) -> None:
         resolved, merge, codec = _resolve(options)
-        VirtualAsyncClient.__init__(self, _AsyncDriver(seed), resolved, merge, codec)
-        self._fake.decoders[self.name] = self._calls.coder.decode
+        VirtualAsyncClient.__init__(self, _AsyncioFakeTransport(seed), resolved, merge, codec)
+        self._transport.decoders[self.name] = self._calls.coder.decode

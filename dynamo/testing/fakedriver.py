@@ -1,8 +1,8 @@
 """Executes the operations of a fake client and applies its injected faults.
 
 An operation passes through the real client's validation, then the fault rules, then the store. It
-takes one virtual millisecond unless a rule delays it; the driver never sleeps. Errors are built by
-`client.protocol.outcomes`, so they match those of a real client.
+takes one virtual millisecond unless a rule delays it; the transport never sleeps. Errors are built
+by `client.protocol.outcomes`, so they match those of a real client.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dynamo.client import errors
-from dynamo.client.calls.changes import said
+from dynamo.client.calls.changes import describe_update
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.metrics import ClientMetrics
@@ -112,7 +112,7 @@ class Rule:
         # Returns an error that ends the operation, a delay in milliseconds, or None.
         self.act = act
 
-    def meets(self, op: Op) -> bool:
+    def matches(self, op: Op) -> bool:
         """Return whether the rule is still active and matches this operation."""
         return self.times != 0 and self.key in (None, op.key) and self.op in ("", verb(op))
 
@@ -124,24 +124,24 @@ def verb(op: Op) -> str:
     return {m.Get: "get", m.Range: "range"}.get(op.kind, "ping")
 
 
-class FakeDriver:
+class FakeTransport:
     """Executes operations synchronously. Shared by all views of one fake client."""
 
     def __init__(self, seed: int) -> None:
         self._lock = threading.Condition()
         self.clock = FakeClock()
-        self.figures = ClientMetrics()
+        self.metrics = ClientMetrics()
         self.engine = None
         self.store = FakeStore()
         self._waits = FakeWaits(self.clock, self._alarm)
         self.rules: list[Rule] = []
         self.calls: list[Call] = []
         self.decoders: dict[str, Callable[[SortKey, bytes], Any]] = {}
-        self.coin = random.Random(f"{seed}/fake")
+        self.rng = random.Random(f"{seed}/fake")
         self._nodes = {address: Node(address) for address in ADDRESSES}
         self._ring = Ring(_RING_IS, self._nodes)
 
-    # --- driver interface -----------------------------------------------------------------------
+    # --- transport interface---------------------------------------------------------------------
 
     def wall_ms(self) -> int:
         return WALL_ORIGIN_MS + self.clock.at_ms
@@ -152,7 +152,7 @@ class FakeDriver:
             if op.kind is m.Wait:
                 self._waits.begin(op, ended)
             else:
-                self._carry_out(op, ended)
+                self._execute(op, ended)
             self.notify()
 
     def notify(self) -> None:
@@ -173,7 +173,7 @@ class FakeDriver:
             self._waits.finish(op)
             self._lock.notify_all()
 
-    def _carry_out(self, op: Op, ended: Callable[[Op], None]) -> None:
+    def _execute(self, op: Op, ended: Callable[[Op], None]) -> None:
         now_ms = op.started_ms = op.asked_ms = self.clock.at_ms
         op.coordinator = op.pin or NAMES[0]
         op.asked.append(self._ring.nodes[0])
@@ -197,7 +197,7 @@ class FakeDriver:
         op.ended_ms = self.clock.at_ms
         op.done = True
         self._note(op)
-        self.figures.ended(op)
+        self.metrics.ended(op)
         ended(op)
 
     def cancel(self, op: Op) -> None:
@@ -218,14 +218,14 @@ class FakeDriver:
 
     def _perform(self, op: Op) -> None:
         takes_ms = TAKES_MS
-        for rule in [rule for rule in self.rules if rule.meets(op)]:
+        for rule in [rule for rule in self.rules if rule.matches(op)]:
             if rule.times is not None:
                 rule.times -= 1
-            came = rule.act(op)
-            if type(came) is int:
-                takes_ms += came
-            elif came is not None:
-                op.error = came  # type: ignore[assignment]
+            effect = rule.act(op)
+            if type(effect) is int:
+                takes_ms += effect
+            elif effect is not None:
+                op.error = effect  # type: ignore[assignment]
                 return
         if self.clock.at_ms + takes_ms >= op.deadline_ms:
             op.error = self._too_slow(op)
@@ -246,7 +246,7 @@ class FakeDriver:
         name, key = bucket.decode(), outcomes.shown_key(op.key)
         payload = op.params.payload if op.kind is m.Put else b""
         if payload and op.flags & m.UPDATE:
-            value: Any = said(payload)
+            value: Any = describe_update(payload)
         else:
             try:
                 value = self.decoders[name](key, payload) if payload else None
@@ -285,7 +285,7 @@ class FakeDriver:
     def timed_out(self, op: Op, applied: bool | None) -> errors.DynamoError:
         """Simulate a quorum timeout. If `applied` is None, the seed decides a write's outcome."""
         if applied is None:
-            applied = self.coin.random() < 0.5
+            applied = self.rng.random() < 0.5
         if applied and op.kind is m.Put:
             self.clock.at_ms += TAKES_MS
             self._apply(op)
@@ -306,7 +306,7 @@ class FakeDriver:
         op.uncertain = op.kind is m.Put
         return outcomes.expired(op, self.clock.at_ms, self._ring, self._ring.nodes)
 
-    def made(self, error: Any) -> Callable[[Op], Any]:
+    def error_factory(self, error: Any) -> Callable[[Op], Any]:
         """Return a function that builds the injected error for an operation."""
         if isinstance(error, Exception):
             return lambda op: error

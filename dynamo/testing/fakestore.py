@@ -65,24 +65,28 @@ class FakeStore:
             return self._scan(op, wall_ms)
         if op.kind is m.Range:
             return self._range(op.key, op.params.span, wall_ms)
-        held = buckets.properties_of(self._properties, op.key)
+        properties = buckets.properties_of(self._properties, op.key)
         if op.kind is m.Put and not op.put_id:
             op.put_id = self._next_id()
-        asked: m.Put | m.Get = (
+        request: m.Put | m.Get = (
             m.Get(0, 0, op.key, 0, 0, *astuple(op.params))
             if op.kind is m.Get
             else m.Put(0, 0, op.key, 0, 0, op.mode, op.context, op.put_id, 0, *astuple(op.params))
         )
-        if why := buckets.mismatch(held, asked):
+        if why := buckets.mismatch(properties, request):
             raise Refusal(m.WRONG_TYPE, why)
-        asked = buckets.completed(held, asked, len(NAMES))
-        return self._get(asked, wall_ms) if isinstance(asked, m.Get) else self._put(asked, wall_ms)
+        request = buckets.completed(properties, request, len(NAMES))
+        return (
+            self._get(request, wall_ms)
+            if isinstance(request, m.Get)
+            else self._put(request, wall_ms)
+        )
 
     def _status(self) -> Message:
         """Report convergence: one dictionary represents all replicas."""
-        told: dict[str, Any] = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
-        told["buckets"] = buckets.listed(self._properties)
-        return m.StatusIs(0, msgspec.json.encode(told))
+        report: dict[str, Any] = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
+        report["buckets"] = buckets.listed(self._properties)
+        return m.StatusIs(0, msgspec.json.encode(report))
 
     def _change(self, op: Op) -> Message:
         """Set bucket properties, the only admin change that a client makes."""
@@ -91,15 +95,15 @@ class FakeStore:
                 self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
         except Unwanted as refusal:
-            told = {"error": refusal.error, "try": refusal.advice}
-            return m.Changed(0, 0, msgspec.json.encode(told))
+            report = {"error": refusal.error, "try": refusal.advice}
+            return m.Changed(0, 0, msgspec.json.encode(report))
         self._properties[name] = made
         return m.Changed(0, 1, msgspec.json.encode(buckets.told(name, made)))
 
-    def _get(self, asked: m.Get, wall_ms: int) -> Message:
-        key = asked.key
+    def _get(self, request: m.Get, wall_ms: int) -> Message:
+        key = request.key
         clock = self._rows.get(key, [])
-        count = self.level(asked.r, CONFIG.r)
+        count = self.level(request.r, CONFIG.r)
         context = seal(_SECRET, key, clock)
         shown = self._live(key, clock, wall_ms)
         identical = int(dvv.are_identical(shown))
@@ -126,17 +130,17 @@ class FakeStore:
         keys = list(islice(live, span.limit))
         return m.RangeIs(0, keys, keys[-1] if len(keys) == span.limit else b"")
 
-    def _put(self, asked: m.Put, wall_ms: int) -> Message:
-        key, mode, put_id, w = asked.key, asked.mode, asked.put_id, asked.w
-        flags, payload = asked.flags, asked.value
+    def _put(self, request: m.Put, wall_ms: int) -> Message:
+        key, mode, put_id, w = request.key, request.mode, request.put_id, request.w
+        flags, payload = request.flags, request.value
         clock = self._rows.get(key, [])
         try:
-            given = unseal(_SECRET, key, asked.context)
+            given = unseal(_SECRET, key, request.context)
         except Malformed as error:
             raise Refusal(m.BAD_CONTEXT, str(error)) from None
         if put_id in self._applied:
             return self._stored(key, clock, w, given, put_id, wall_ms)
-        expires_ms = (asked.expires_ms or wall_ms + asked.ttl_ms) if asked.ttl_ms else 0
+        expires_ms = (request.expires_ms or wall_ms + request.ttl_ms) if request.ttl_ms else 0
         visible = self._live(key, clock, wall_ms)
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
         try:
@@ -224,12 +228,12 @@ class FakeStore:
             return None
         return dvv.overwritten(clock, given) if flags & m.UNREAD and mode == m.AUTO else given
 
-    def level(self, asked: int, default: int) -> int:
+    def level(self, request: int, default: int) -> int:
         """Convert a consistency level to a count, for three replicas."""
         copies = len(NAMES)
-        if asked > 0:
-            return asked
-        return copies if asked == m.ALL else (default if asked == m.DEFAULT else 0) or 2
+        if request > 0:
+            return request
+        return copies if request == m.ALL else (default if request == m.DEFAULT else 0) or 2
 
     def replace(self, key: bytes, payloads: list[bytes], wall_ms: int) -> None:
         """Replace a key's values with concurrent siblings, given newest first."""

@@ -40,7 +40,7 @@ class Pending(NamedTuple):
 
 
 class FakeWaits:
-    """The unfinished operations of all watches. The driver's lock protects it."""
+    """The unfinished operations of all watches. The transport's lock protects it."""
 
     def __init__(self, clock: Clock, alarm: Callable[[float, Op], Alarm]) -> None:
         """`alarm(seconds, op)` arranges for `finish(op)` after that much real time."""

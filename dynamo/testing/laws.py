@@ -71,7 +71,7 @@ def check_merge(
     for values in (*islice(product(examples, repeat=3), 1_000), *mixed):
         for law in _LAWS:
             if test.broken(law, values):
-                raise AssertionError(test.story(law, test.smallest(law, values)))
+                raise AssertionError(test.message(law, test.smallest(law, values)))
 
 
 class _Test:
@@ -119,7 +119,7 @@ class _Test:
                 return self.smallest(law, smaller)
         return values
 
-    def story(self, law: _Law, values: Values) -> str:
+    def message(self, law: _Law, values: Values) -> str:
         """Format the failure message."""
         sides = {side: self._side(side, values) for side in (law.left, law.right)}
         named = dict(zip("abc", values, strict=True))

@@ -185,8 +185,8 @@ def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> N
             assert [(name, len(batch)) for name, batch in ring.frames] == [("n1", 100)]
             ring.frames.clear()
             await kv.get_many([f"k{i}" for i in range(100)])
-            found = sorted((name, len(batch)) for name, batch in ring.frames)
-            assert found == [("n1", 100), ("n2", 100)], "a frame for each owner that is read"
+            batches = sorted((name, len(batch)) for name, batch in ring.frames)
+            assert batches == [("n1", 100), ("n2", 100)], "a frame for each owner that is read"
 
     asyncio.run(story())
 
@@ -427,9 +427,9 @@ def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
 
         asyncio.run(forgetful())
         gc.collect()
-    told = [str(w.message) for w in caught]
-    assert len(told) == 2, "one for each client, and none for its sockets"
-    assert all(f"unclosed dynamo client, made at {__file__}:" in text for text in told)
+    messages = [str(w.message) for w in caught]
+    assert len(messages) == 2, "one for each client, and none for its sockets"
+    assert all(f"unclosed dynamo client, made at {__file__}:" in text for text in messages)
 
 
 # --- asyncio ----------------------------------------------------------------------------------
@@ -564,7 +564,7 @@ def follow(kv: dynamo.Client, changing: Changing) -> None:
 
     def followed() -> bool:
         kv["k"] = "following"
-        return sorted(kv._core._wires._sockets) == sorted(changing.addresses[1:])
+        return sorted(kv._core._sockets._sockets) == sorted(changing.addresses[1:])
 
     assert until(followed, 10)
 
@@ -572,17 +572,17 @@ def follow(kv: dynamo.Client, changing: Changing) -> None:
 def test_blocking_client_follows_membership_changes() -> None:
     changing = Changing()
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
-        wires = kv._core._wires
+        pool = kv._core._sockets
         kv["k"] = 1
-        assert sorted(wires._sockets) == sorted(changing.addresses[:3])
-        old = [wires._sockets[address] for address in changing.addresses[:3]]
+        assert sorted(pool._sockets) == sorted(changing.addresses[:3])
+        old = [pool._sockets[address] for address in changing.addresses[:3]]
         changing.moved = True
         kv["k"] = 2  # rejected by n1, and stored by n2
         follow(kv, changing)
         for number in range(50):
             kv["k"] = number
         assert kv["k"] == 49
-        assert sorted(wires._sockets) == sorted(changing.addresses[1:])
+        assert sorted(pool._sockets) == sorted(changing.addresses[1:])
         assert [socket.closed for socket in old] == [True, False, False]
         fake.frames.clear()
         kv.put_many({f"k{number}": number for number in range(50)}, raise_on_error=True)
@@ -624,17 +624,17 @@ def test_asyncio_client_follows_membership_changes() -> None:
 
     async def story(fake: FakeRing) -> None:
         async with dynamo.connect_async(fake.url_of("n1"), timeout=10) as kv:
-            wires = kv._core._wires
+            pool = kv._core._sockets
             await kv.put("k", 1)
             changing.moved = True
             await kv.put("k", 2)
             async with asyncio.timeout(10):
-                while sorted(wires._sockets) != sorted(changing.addresses[1:]):
+                while sorted(pool._sockets) != sorted(changing.addresses[1:]):
                     await kv.put("k", 2)
             for number in range(50):
                 await asyncio.gather(*[kv.put(f"k{at}", number) for at in range(4)])
             assert await kv.get("k3") == 49
-            assert sorted(wires._sockets) == sorted(changing.addresses[1:])
+            assert sorted(pool._sockets) == sorted(changing.addresses[1:])
             fake.frames.clear()
             await kv.put_many({f"k{number}": number for number in range(50)}, raise_on_error=True)
             assert "n1" not in [name for name, _ in fake.frames]
@@ -657,7 +657,7 @@ def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
     changing.fake.answer = slow_for_one
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
         kv["k"] = 1
-        wires, gone = kv._core._wires, changing.addresses[0]
+        pool, gone = kv._core._sockets, changing.addresses[0]
         slow = threading.Thread(target=lambda: kv.put("slow", 1))
         slow.start()
         changing.moved = True
@@ -666,5 +666,5 @@ def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
         assert not slow.is_alive()
         kv["k"] = 2
         follow(kv, changing)
-        assert gone not in wires._sockets
+        assert gone not in pool._sockets
         assert fake.values

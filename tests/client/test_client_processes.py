@@ -92,29 +92,31 @@ def made(kind: type[errors.DynamoError]) -> errors.DynamoError:
     return error
 
 
-def facts(found: Any) -> Any:
+def facts(original: Any) -> Any:
     """Return a comparable form of an object: type, text and attributes, recursively, without
     callbacks.
     """
-    if isinstance(found, BaseException):
-        attributes = {name: facts(each) for name, each in vars(found).items() if name != "_resolve"}
-        nested = facts(getattr(found, "exceptions", ()))
-        return type(found), str(found), repr(found.args), attributes, nested
-    if isinstance(found, dict):
-        return {key: facts(each) for key, each in found.items()}
-    if isinstance(found, list | tuple):
-        return type(found), [facts(each) for each in found]
-    if type(found).__module__.startswith("dynamo.") and type(found).__eq__ is object.__eq__:
-        slots = [name for kind in type(found).__mro__ for name in getattr(kind, "__slots__", ())]
-        slots += ["failed"] * isinstance(found, dynamo.Results)
-        return type(found), {
-            name: facts(getattr(found, name)) for name in slots if not name.startswith("_")
+    if isinstance(original, BaseException):
+        attributes = {
+            name: facts(each) for name, each in vars(original).items() if name != "_resolve"
         }
-    return found
+        nested = facts(getattr(original, "exceptions", ()))
+        return type(original), str(original), repr(original.args), attributes, nested
+    if isinstance(original, dict):
+        return {key: facts(each) for key, each in original.items()}
+    if isinstance(original, list | tuple):
+        return type(original), [facts(each) for each in original]
+    if type(original).__module__.startswith("dynamo.") and type(original).__eq__ is object.__eq__:
+        slots = [name for kind in type(original).__mro__ for name in getattr(kind, "__slots__", ())]
+        slots += ["failed"] * isinstance(original, dynamo.Results)
+        return type(original), {
+            name: facts(getattr(original, name)) for name in slots if not name.startswith("_")
+        }
+    return original
 
 
-def there_and_back(found: Any) -> Any:
-    return pickle.loads(pickle.dumps(found))
+def there_and_back(original: Any) -> Any:
+    return pickle.loads(pickle.dumps(original))
 
 
 WAYS: list[Callable[[Any], Any]] = [there_and_back, copy.copy, copy.deepcopy]
@@ -136,9 +138,9 @@ def test_every_error_survives_pickling_and_copying(
 
 def test_error_discovery_covers_all_public_errors() -> None:
     public = {
-        found
+        kind
         for name in dynamo.__all__
-        if inspect.isclass(found := getattr(dynamo, name)) and issubclass(found, Exception)
+        if inspect.isclass(kind := getattr(dynamo, name)) and issubclass(kind, Exception)
     }
     assert public <= set(all_errors())
 
@@ -152,9 +154,9 @@ def results() -> dynamo.Results:
 
 
 def written() -> dynamo.Written:
-    found = dynamo.Written(Context(b"seen"), [1, 2], ["n1", "n4"], {"n4": "n2"})
-    found.trace = TRACE
-    return found
+    result = dynamo.Written(Context(b"seen"), [1, 2], ["n1", "n4"], {"n4": "n2"})
+    result.trace = TRACE
+    return result
 
 
 def entry(*values: Any) -> dynamo.Entry[Any]:
@@ -190,9 +192,9 @@ def test_every_result_survives_pickling_and_copying(name: str, way: Any) -> None
 
 
 def test_every_public_class_is_classified_in_this_module() -> None:
-    found = {name for name in dynamo.__all__ if inspect.isclass(getattr(dynamo, name))}
-    found -= {name for name in found if issubclass(getattr(dynamo, name), Exception)}
-    assert found == {*RESULTS, *OTHERS}
+    classes = {name for name in dynamo.__all__ if inspect.isclass(getattr(dynamo, name))}
+    classes -= {name for name in classes if issubclass(getattr(dynamo, name), Exception)}
+    assert classes == {*RESULTS, *OTHERS}
 
 
 def test_resolving_an_unpickled_conflict_suggests_put_with_context() -> None:
@@ -288,11 +290,11 @@ def test_client_works_in_both_child_and_parent_after_fork(ring: FakeRing) -> Non
 
         def child() -> Any:
             kv["b"] = 2
-            found = kv.get_many(["a", "b"]).found, kv.bucket("other").get("a")
+            values = kv.get_many(["a", "b"]).found, kv.bucket("other").get("a")
             kv.close()
             with pytest.raises(dynamo.ClientClosed):
                 kv.get("a")
-            return found
+            return values
 
         assert in_a_fork(child) == ({"a": 1, "b": 2}, None)
         assert in_a_fork(kv.close) is None
@@ -369,18 +371,18 @@ def test_fork_while_other_threads_are_making_calls(ring: FakeRing) -> None:
             failures.append(error)
 
     def child() -> Any:
-        found: list[Any] = []
+        values: list[Any] = []
 
         def call(name: str) -> None:
             kv[name] = name
-            found.append(kv[name])
+            values.append(kv[name])
 
         threads = [threading.Thread(target=call, args=(f"child{i}",)) for i in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        return sorted(found)
+        return sorted(values)
 
     with dynamo.connect(ring.url, timeout=10) as kv:
         threads = [threading.Thread(target=hammer, args=(kv, f"t{i}")) for i in range(3)]
@@ -404,7 +406,7 @@ def test_locks_held_by_other_threads_are_reset_after_fork(ring: FakeRing) -> Non
         held, release = threading.Event(), threading.Event()
 
         def hold() -> None:
-            locks = kv._core._lock, kv._core.callers.common._lock, session.memory._lock
+            locks = kv._core._lock, kv._core.callers.shared._lock, session.memory._lock
             with contextlib.ExitStack() as stack:
                 for lock in locks:
                     stack.enter_context(lock)
@@ -595,7 +597,7 @@ def test_pickled_views_keep_their_session_and_crdt_handles_work() -> None:
         mine = kv.with_session(dynamo.Session(keys_max=7))
         mine["a"] = 1
         again = there_and_back(mine)
-        assert again._calls.session.floors == mine._calls.session.floors != {}
+        assert again._calls.session.min_versions == mine._calls.session.min_versions != {}
         assert again["a"] == 1
         hits = there_and_back(kv.counter("hits"))
         hits.increment()
@@ -638,14 +640,14 @@ def test_pickling_a_fake_client_or_scan_raises_a_helpful_error(ring: FakeRing) -
 
 
 def test_cache_of_unpickled_clients_is_bounded(ring: FakeRing) -> None:
-    before = {*pickling._cores._all}
+    before = {*pickling._shared_drivers._all}
     held = None
     for number in range(pickling.KEPT_MAX + 3):
         with dynamo.connect(ring.url, timeout=10) as kv:
             arrived = there_and_back(kv)
             arrived["a"] = number
             held = held or arrived
-    assert len({*pickling._cores._all} - before) == pickling.KEPT_MAX + 1
+    assert len({*pickling._shared_drivers._all} - before) == pickling.KEPT_MAX + 1
     assert held.get("a") == number
     del held
 

@@ -35,7 +35,7 @@ KEYS = 100
 CALM_S = 3.0
 GROWTH_BYTES = 32 << 20  # includes the memory used by `Books`
 
-Told = Callable[[dynamo.DynamoError | None], None]
+Record = Callable[[dynamo.DynamoError | None], None]
 
 
 class Books:
@@ -53,7 +53,7 @@ class Books:
         self._lock = threading.Lock()
         self._numbers = iter(range(1 << 60))
 
-    def draw(self, kv: Any, rng: random.Random) -> tuple[Callable[[], Any], Told]:
+    def draw(self, kv: Any, rng: random.Random) -> tuple[Callable[[], Any], Record]:
         """Return a random call, and the callback that records its outcome."""
         number, at = next(self._numbers), rng.randrange(KEYS)
         kind = rng.randrange(4)
@@ -65,25 +65,25 @@ class Books:
             return lambda: kv.put(f"value {at}", number), lambda error: None
         return lambda: kv.get(f"value {at}"), lambda error: None
 
-    def _counted(self, key: str) -> Told:
-        def told(error: dynamo.DynamoError | None) -> None:
+    def _counted(self, key: str) -> Record:
+        def record(error: dynamo.DynamoError | None) -> None:
             if error is None:
                 self.sure[key] += 1
             elif error.maybe_applied:
                 self.maybe[key] += 1
 
-        return told
+        return record
 
-    def _added(self, key: str, number: int) -> Told:
-        def told(error: dynamo.DynamoError | None) -> None:
+    def _added(self, key: str, number: int) -> Record:
+        def record(error: dynamo.DynamoError | None) -> None:
             if error is None:
                 self.elements[key].add(number)
             elif error.maybe_applied:
                 self.doubtful[key].add(number)
 
-        return told
+        return record
 
-    def close(self, began: float, told: Told, error: dynamo.DynamoError | None) -> None:
+    def close(self, began: float, record: Record, error: dynamo.DynamoError | None) -> None:
         """Record a finished call."""
         took = time.monotonic() - began
         with self._lock:
@@ -93,7 +93,7 @@ class Books:
                 self.late.append(took)
             if error is not None:
                 self.errors[type(error).__name__] += 1
-            told(error)
+            record(error)
 
     def __str__(self) -> str:
         return f"{self.calls:,} calls, {dict(self.errors)}, the slowest took {self.slowest_s:.2f} s"
@@ -101,11 +101,11 @@ class Books:
     def check(self, kv: dynamo.Client) -> None:
         """Compare the recorded results with the stored data."""
         for key in [f"counter {n}" for n in range(KEYS)]:
-            found = kv.counter(key).value
-            assert self.sure[key] <= found <= self.sure[key] + self.maybe[key], key
+            stored = kv.counter(key).value
+            assert self.sure[key] <= stored <= self.sure[key] + self.maybe[key], key
         for key, sure in self.elements.items():
-            found = kv.set(key).value
-            assert sure <= found <= sure | self.doubtful[key], key
+            stored = kv.set(key).value
+            assert sure <= stored <= sure | self.doubtful[key], key
 
 
 # --- the callers ----------------------------------------------------------------------------------
@@ -114,26 +114,26 @@ class Books:
 def thread(kv: dynamo.Client, books: Books, over: threading.Event, seed: int) -> None:
     rng = random.Random(seed)
     while not over.wait(rng.uniform(0, 0.1)):
-        call, told = books.draw(kv, rng)
+        call, record = books.draw(kv, rng)
         began, failure = time.monotonic(), None
         try:
             call()
         except dynamo.DynamoError as error:
             failure = error
-        books.close(began, told, failure)
+        books.close(began, record, failure)
 
 
 async def task(kv: dynamo.AsyncClient, books: Books, over: threading.Event, seed: int) -> None:
     rng = random.Random(seed)
     while not over.is_set():
         await asyncio.sleep(rng.uniform(0, PAUSE_S))
-        call, told = books.draw(kv, rng)
+        call, record = books.draw(kv, rng)
         began, failure = time.monotonic(), None
         try:
             await call()
         except dynamo.DynamoError as error:
             failure = error
-        books.close(began, told, failure)
+        books.close(began, record, failure)
 
 
 async def tasks(ring: Ring, books: Books, over: threading.Event, left: list[int]) -> None:

@@ -142,8 +142,8 @@ def test_the_archive_stays_in_budget_and_reports_every_eviction() -> None:
     tracemalloc.stop()
     assert budget / 2 < used < budget * 1.05
     for key, data in dict(puts).items():
-        found = archive.get(1, key)
-        assert found == data or (not found and archive.was_evicted(1, key))
+        archived = archive.get(1, key)
+        assert archived == data or (not archived and archive.was_evicted(1, key))
         assert not archive.get(2, key)
 
 

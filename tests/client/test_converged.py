@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import dynamo
-from dynamo.client.calls.converged import NUDGE_EVERY_MS, ROUND_MS, Convergence
+from dynamo.client.calls.converged import ROUND_MS, SYNC_EVERY_MS, Convergence
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
@@ -51,7 +51,7 @@ def test_one_bucket_can_converge_while_another_diverges(nobody_repairs: None) ->
             kv.wait_converged(3, bucket="shop")
         assert "1 partitions differ" in str(caught.value)
         assert "n2" in caught.value.nodes
-        assert 3_000 <= ring.now_ms - began_ms <= 3_000 + 3 * ROUND_MS + NUDGE_EVERY_MS
+        assert 3_000 <= ring.now_ms - began_ms <= 3_000 + 3 * ROUND_MS + SYNC_EVERY_MS
         with pytest.raises(dynamo.NotConverged):
             kv.wait_converged(1)
 

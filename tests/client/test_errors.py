@@ -23,11 +23,15 @@ def test_an_error_can_be_rebuilt_from_its_class_and_args(kind, maybe_applied):
     error = kind("it failed")
     error.hint, error.maybe_applied = "Try again", maybe_applied
     rebuilt = kind(*json.loads(json.dumps(error.args)))
-    for found in (rebuilt, pickle.loads(pickle.dumps(rebuilt)), pickle.loads(pickle.dumps(error))):
-        assert type(found) is kind
-        assert str(found).startswith("it failed. Try again")
-        assert found.maybe_applied is maybe_applied
-        assert found.args == error.args
+    for restored in (
+        rebuilt,
+        pickle.loads(pickle.dumps(rebuilt)),
+        pickle.loads(pickle.dumps(error)),
+    ):
+        assert type(restored) is kind
+        assert str(restored).startswith("it failed. Try again")
+        assert restored.maybe_applied is maybe_applied
+        assert restored.args == error.args
 
 
 @pytest.mark.parametrize("connected", [False, True])

@@ -51,10 +51,10 @@ def test_ranges_equal_slices_of_the_sorted_keys(kv, monkeypatch):
         low, high = sorted(rng.choices(range(len(ORDERED)), k=2))
         after, limit, reverse = rng.randrange(len(ORDERED)), rng.randrange(12), rng.random() < 0.5
         places = [i for i in range(low, high) if (i < after if reverse else i > after)]
-        found = group.range(
+        entries = group.range(
             ORDERED[low], ORDERED[high], after=ORDERED[after], limit=limit, reverse=reverse
         )
-        assert keys(found) == [ORDERED[i] for i in sorted(places, reverse=reverse)[:limit]]
+        assert keys(entries) == [ORDERED[i] for i in sorted(places, reverse=reverse)[:limit]]
     assert keys(group.range(prefix="a")) == ["a", "a\0", "ab", b"a\xff", b"a\xff\xff"]
     assert keys(group.range(prefix=b"a\xff", reverse=True)) == [b"a\xff\xff", b"a\xff"]
     assert keys(group.range("", "2")) == ["\0", "10"]
@@ -98,8 +98,8 @@ def test_scan_and_delete_all_select_groups_by_name(kv):
     kv["adam"] = kv["bob"] = kv.bucket("other").group("ada")[1] = 0
     for name in ("ada", "bob"):
         kv.group(name).put_many({1: 1, "ad": 2, "b": 3}).check()
-    found = {(entry.group, entry.key) for entry in kv.scan("ad")}
-    assert found == {(None, "adam"), ("ada", 1), ("ada", "ad"), ("ada", "b")}
+    entries = {(entry.group, entry.key) for entry in kv.scan("ad")}
+    assert entries == {(None, "adam"), ("ada", 1), ("ada", "ad"), ("ada", "b")}
     scan = kv.group("bob").scan()
     assert next(scan).key == 1
     assert keys(kv.group("bob").scan(after=scan.cursor)) == ["ad", "b"]

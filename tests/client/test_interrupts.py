@@ -138,7 +138,7 @@ def interrupted(*args: object) -> None:
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("part", ["_wires.flush", "_selector.select"])
+@pytest.mark.parametrize("part", ["_sockets.flush", "_selector.select"])
 def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
     part: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,7 +176,7 @@ def test_interrupted_close_can_be_repeated_and_wakes_waiting_threads() -> None:
         clients[-1].close()
         [outcome] = waiting[-1].join()
         assert isinstance(outcome, dynamo.ClientClosed)
-        assert clients[-1]._core._bell.fileno() < 0
+        assert clients[-1]._core._wakeup_writer.fileno() < 0
 
     with FakeRing(answer=answer) as fake:
         at_each_place(lambda: clients[-1].close(), before, after)
@@ -187,14 +187,14 @@ def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
 ) -> None:
     with FakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
         usable(kv)
-        core = kv._core
-        core._key = key = object()  # type: ignore[assignment]
+        driver = kv._core
+        driver._key = key = object()  # type: ignore[assignment]
         for _ in range(2):  # the second time, before it has fetched the ring again
-            monkeypatch.setattr(core._wires, "flush", interrupted)
+            monkeypatch.setattr(driver._sockets, "flush", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 kv.get("k")
-        assert core._wires._key is key
-        assert sorted(node.address for node in core.engine._finder.seeds) == sorted(
+        assert driver._sockets._key is key
+        assert sorted(node.address for node in driver.engine._discovery.seeds) == sorted(
             f"{host}:{port}" for _, host, port in fake.members
         )
 

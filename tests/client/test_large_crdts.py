@@ -8,7 +8,7 @@ import pytest
 
 import dynamo.sim
 from dynamo.client.calls import changes
-from dynamo.client.calls.answers import joined
+from dynamo.client.calls.answers import merge_crdt_siblings
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import VALUE_EXPIRES_MS
 from dynamo.core.values import convergent as cv
@@ -58,5 +58,5 @@ def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
 
 def test_merged_siblings_keep_their_expiry():
     state = cv.encode(cv.State(cv.SET))
-    assert joined([[2, state, 50], [1, state, 70]])[0][VALUE_EXPIRES_MS] == 70
-    assert joined([[2, state, 50], [1, state]]) == [[2, state]]
+    assert merge_crdt_siblings([[2, state, 50], [1, state, 70]])[0][VALUE_EXPIRES_MS] == 70
+    assert merge_crdt_siblings([[2, state, 50], [1, state]]) == [[2, state]]

@@ -8,7 +8,7 @@ import pytest
 
 import dynamo
 from dynamo.testing import FakeClient
-from tests.support.scripted_client import Hand, found, written
+from tests.support.scripted_client import ScriptedClient, get_ok, put_ok
 
 
 @dataclass
@@ -17,17 +17,20 @@ class User:
 
 
 def test_merged_values_expire_with_the_last_of_them() -> None:
-    hand = Hand(dynamo.merge.union)
-    answer = found(b"c", ["a"], ["b"])
+    client = ScriptedClient(dynamo.merge.union)
+    answer = get_ok(b"c", ["a"], ["b"])
     for value in answer.values:
         value.append(value[0] + 60_000)  # by the coordinator's clock
-    hand.get(answer, written(b"d"))
-    assert hand.ops[-1].params.ttl_ms == 60_000
+    client.get(answer, put_ok(b"d"))
+    assert client.ops[-1].params.ttl_ms == 60_000
 
 
 def test_modify_succeeds_if_only_the_merge_write_back_fails() -> None:
     refusal = dynamo.QuorumUnavailable("too few")
-    assert Hand(max).modify(lambda x: x + 1, found(b"c", 1), written(b"d", 2, 5), refusal) == 5
+    assert (
+        ScriptedClient(max).modify(lambda x: x + 1, get_ok(b"c", 1), put_ok(b"d", 2, 5), refusal)
+        == 5
+    )
 
 
 def test_setdefault_returns_a_concurrently_stored_value() -> None:

@@ -96,8 +96,8 @@ class Network:
             # A new ring has a lower version, and can have another number of partitions.
             version, partitions = (9, 8) if ring is OLD else (1, 16)
             version = self.versions.get(address, version)
-            said = ring_is(request.req, MEMBERS, version=version, partitions=partitions)
-            return replace(said, cluster=ring.name)
+            response = ring_is(request.req, MEMBERS, version=version, partitions=partitions)
+            return replace(response, cluster=ring.name)
         if isinstance(request, m.Get):
             return m.GetOk(request.req, ring.tag, [], [])
         if request.context not in (b"", ring.tag):
@@ -197,7 +197,7 @@ def test_a_former_member_that_is_down_delays_the_switch(pause_ms: int) -> None:
 def test_a_ring_that_is_recreated_again_before_the_client_has_used_it() -> None:
     network = switched()
     network.engine.ring = None  # as if the response of the new ring had not been received
-    network.engine._finder.reset()
+    network.engine._discovery.reset()
     network.rings = dict.fromkeys(ALL, THIRD)
     assert isinstance(network.get().error, dynamo.WrongRing)
     assert network.get().answer.context == THIRD.tag
@@ -251,5 +251,5 @@ def test_a_session_token_keeps_its_rings_in_the_format_of_earlier_releases() -> 
     token = session.to_token()
     msgspec.msgpack.decode(from_text(2, token, ""), type=list[tuple[bytes, bytes, dict]])
     memory = dynamo.Session.from_token(token).memory
-    assert memory.floors == {}
+    assert memory.min_versions == {}
     assert [memory.binding.error(ring) is None for ring in (OLD, RENAMED, NEW)] == [1, 1, 0]

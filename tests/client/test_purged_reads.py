@@ -109,7 +109,9 @@ def test_a_session_that_only_writes_stays_small_when_purges_are_forgotten(monkey
         for _ in range(2 * ABSENT_ACTORS_MAX):
             counter.increment()
             ring.wait(lambda: not ring.world.hosts["n1"].node.replica.keys)
-        assert [len(floor) for floor in session.memory.floors.values()] == [ABSENT_ACTORS_MAX + 1]
+        assert [len(floor) for floor in session.memory.min_versions.values()] == [
+            ABSENT_ACTORS_MAX + 1
+        ]
         assert counter.value == 0
 
 

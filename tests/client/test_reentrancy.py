@@ -71,15 +71,15 @@ def test_a_handler_can_close_the_client(function):
     [("_lead", 10, type(None)), ("_submit", 0.1, dynamo.DeadlineExceeded)],
 )
 def test_a_handler_can_wait_for_a_call_in_another_thread(function, timeout, outcome):
-    found = []
+    values = []
 
     def handler(frame):
-        if frame.f_code.co_name == function and not found:
-            found.append(type(pool.submit(kv.put, "b", 2, timeout=timeout).exception(20)))
+        if frame.f_code.co_name == function and not values:
+            values.append(type(pool.submit(kv.put, "b", 2, timeout=timeout).exception(20)))
 
     with ThreadPoolExecutor() as pool, FakeRing() as ring, dynamo.connect(ring.url) as kv:
         with interrupted(handler, "thread_driver"):
-            while not found:
+            while not values:
                 kv.put("a", 1, timeout=10)
-        assert found == [outcome]
+        assert values == [outcome]
         assert kv.get("a", timeout=10) == 1

@@ -70,21 +70,21 @@ def test_page_lists_the_keys_of_its_partition_in_storage_order():
 def test_pages_follow_each_other_without_gap_or_repetition():
     hand = filled()
     for partition in range(8):
-        found, start = [], b""
+        scanned, start = [], b""
         for _ in range(100):
             keys, start, _ = page(hand, "n1", partition, start=start, limit=2)
             assert len(keys) <= 2
-            found += keys
+            scanned += keys
             if not start:
                 break
-        assert found == keys_of(hand, partition)
+        assert scanned == keys_of(hand, partition)
 
 
 def test_page_lists_only_keys_with_the_prefix():
     hand = filled()
     match = hand.full("k1")
-    found = [key for partition in range(8) for key in page(hand, "n1", partition, match=match)[0]]
-    assert sorted(found) == sorted(f"k{i}" for i in range(40) if f"k{i}".startswith("k1"))
+    scanned = [key for partition in range(8) for key in page(hand, "n1", partition, match=match)[0]]
+    assert sorted(scanned) == sorted(f"k{i}" for i in range(40) if f"k{i}".startswith("k1"))
     assert all(page(hand, "n1", partition, match=b"\x05other")[0] == [] for partition in range(8))
 
 
@@ -371,17 +371,17 @@ class Walker:
 
     def fetch(self) -> list[str]:
         self.bring_in()
-        found = iter(self.walk.take, None)
-        return [ring.split_key(each.full)[1].decode() for each in found]
+        scanned = iter(self.walk.take, None)
+        return [ring.split_key(each.full)[1].decode() for each in scanned]
 
     def all(self) -> list[str]:
         return self.collect([])
 
-    def collect(self, found: list[str]) -> list[str]:
-        """Add keys to `found` until the walk completes or raises."""
+    def collect(self, scanned: list[str]) -> list[str]:
+        """Add keys to `scanned` until the walk completes or raises."""
         while not self.walk.complete:
-            found += self.fetch()
-        return found
+            scanned += self.fetch()
+        return scanned
 
 
 @pytest.fixture
@@ -402,9 +402,9 @@ def everything(count: int = 40) -> list[str]:
 
 
 def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(hand):
-    found = Walker(hand).all()
-    assert found == sorted(found, key=hand.skey)
-    assert sorted(found) == everything()
+    scanned = Walker(hand).all()
+    assert scanned == sorted(scanned, key=hand.skey)
+    assert sorted(scanned) == everything()
 
 
 def test_walk_of_an_empty_ring_completes():
@@ -490,8 +490,8 @@ def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
     for name in gone:
         hand.kill(name)
     walker = Walker(hand, 1, partial=True)
-    found = walker.all()
-    assert sorted(found) == [key for key in everything() if hand.partition(key) in held]
+    scanned = walker.all()
+    assert sorted(scanned) == [key for key in everything() if hand.partition(key) in held]
     assert 0 < walker.walk.lost == table.partitions - len(held)
 
 
@@ -504,22 +504,22 @@ def test_partial_scan_fails_when_all_nodes_are_down(hand):
 
 def test_failed_walk_resumes_from_its_cursor(hand):
     walker = Walker(hand)
-    found = walker.fetch()
+    scanned = walker.fetch()
     hand.kill("n2")
     hand.kill("n3")
     with pytest.raises(ScanUnavailable) as info:
-        walker.collect(found)
+        walker.collect(scanned)
     error = info.value
-    assert 0 < len(found) < 40
+    assert 0 < len(scanned) < 40
     assert error.cursor == walker.walk.cursor
     assert not walker.walk.complete
     for name in ("n2", "n3"):
         hand.start(name)
     hand.settle()
     again = Walker(hand, after=error.cursor).all()
-    assert sorted(found + again) == everything(), "and nothing twice"
-    found += walker.all()
-    assert sorted(found) == everything(), "the walk itself goes on, too"
+    assert sorted(scanned + again) == everything(), "and nothing twice"
+    scanned += walker.all()
+    assert sorted(scanned) == everything(), "the walk itself goes on, too"
 
 
 def test_wiped_replica_does_not_count_until_it_has_synced(hand):
@@ -605,9 +605,9 @@ def test_the_cursor_after_any_key_yields_exactly_the_rest(hand):
     order = Walker(hand).all()
     walker = Walker(hand)
     for taken in range(len(order)):
-        while (found := walker.walk.take()) is None:
+        while (scanned := walker.walk.take()) is None:
             walker.bring_in()
-        assert ring.split_key(found.full)[1].decode() == order[taken]
+        assert ring.split_key(scanned.full)[1].decode() == order[taken]
         if taken % 7 == 0:
             assert Walker(hand, after=walker.walk.cursor).all() == order[taken + 1 :]
     assert Walker(hand, after=walker.walk.cursor).all() == []
@@ -618,7 +618,7 @@ def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
     yielded later.
     """
     walker = Walker(hand)
-    found: list[str] = []
+    scanned: list[str] = []
     for stop_after in range(60):
         flow = walker.walk.fetch()
         done = 0
@@ -632,8 +632,8 @@ def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
         except StopIteration:
             pass
         flow.close()
-        found += [ring.split_key(f.full)[1].decode() for f in iter(walker.walk.take, None)]
-    assert sorted(found) == everything()
+        scanned += [ring.split_key(f.full)[1].decode() for f in iter(walker.walk.take, None)]
+    assert sorted(scanned) == everything()
 
 
 def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
@@ -698,10 +698,10 @@ def test_a_read_that_fails_stops_the_walk_before_its_key(hand):
 
     walker = Walker(hand)
     walker.run = failing.__get__(walker)
-    found: list[str] = []
+    scanned: list[str] = []
     with pytest.raises(ScanUnavailable, match="too few answers") as info:
-        walker.collect(found)
-    assert found == order[:10]
+        walker.collect(scanned)
+    assert scanned == order[:10]
     assert info.value.key == bad
     assert isinstance(info.value.__cause__, QuorumTimeout)
     assert Walker(hand, after=info.value.cursor).all() == order[10:]
@@ -749,8 +749,8 @@ def test_a_scan_of_a_bucket_yields_entries():
         people = kv.bucket("people")
         people[b"\xff"] = "bytes"
         people["x"] = "text"
-        found = {entry.key: entry.value for entry in kv.scan("user:")}
-        assert found == {f"user:{i}": {"i": i} for i in range(300)}
+        scanned = {entry.key: entry.value for entry in kv.scan("user:")}
+        assert scanned == {f"user:{i}": {"i": i} for i in range(300)}
         assert {entry.key: entry.value for entry in people.scan()} == {
             b"\xff": "bytes",
             "x": "text",
@@ -795,8 +795,8 @@ def test_closed_scan_can_be_resumed_from_its_cursor():
         assert 0 < scan.share < 1
         assert list(scan) == [], "it was closed"
         rest = kv.scan(after=scan.cursor)
-        found = first + [entry.key for entry in rest]
-        assert sorted(found) == sorted(f"k{i}" for i in range(200))
+        scanned = first + [entry.key for entry in rest]
+        assert sorted(scanned) == sorted(f"k{i}" for i in range(200))
         assert rest.complete
         assert list(kv.scan(after=rest.cursor)) == []
 
@@ -814,14 +814,14 @@ def test_undecodable_value_raises_and_the_scan_continues():
     with SimRing(nodes=3, seed=5) as sim, sim.client() as kv:
         kv.put_many({f"k{i}": i for i in range(20)}, context=None)
         kv.bucket("default", codec=Secret())["odd"] = "whisper"
-        scan, found, odd = kv.scan(), [], []
+        scan, scanned, odd = kv.scan(), [], []
         while not scan.complete:
             try:
                 for entry in scan:
-                    found.append(entry.key)
+                    scanned.append(entry.key)
             except dynamo.CodecError as error:
                 odd.append(error.key)
-        assert sorted(found) == sorted(f"k{i}" for i in range(20))
+        assert sorted(scanned) == sorted(f"k{i}" for i in range(20))
         assert odd == ["odd"]
 
 
@@ -865,18 +865,18 @@ def test_asyncio_scan_resumes_and_can_be_cancelled():
         scan = kv.scan("k")
         async with scan:
             first = [(await anext(scan)).key for _ in range(30)]
-        found = first + [entry.key async for entry in kv.scan("k", after=scan.cursor)]
+        scanned = first + [entry.key async for entry in kv.scan("k", after=scan.cursor)]
         task = asyncio.ensure_future(anext(kv.scan()))
         await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         assert await kv.get("k1") == 1, "a scan that is cancelled leaves no debris"
-        return sorted(map(str, found))
+        return sorted(map(str, scanned))
 
     with SimRing(nodes=3, seed=6) as sim:
-        (found,) = sim.run_async(walk)
-    assert found == sorted(f"k{i}" for i in range(100))
+        (scanned,) = sim.run_async(walk)
+    assert scanned == sorted(f"k{i}" for i in range(100))
 
 
 # --- guarantees under faults --------------------------------------------------------------------
@@ -921,18 +921,18 @@ class Ledger:
         self.writers += 1
         return act
 
-    def judge(self, began_ms: int, ended_ms: int, found: list[str]) -> None:
+    def judge(self, began_ms: int, ended_ms: int, scanned: list[str]) -> None:
         """Check that a completed scan met its guarantees."""
-        assert len(found) == len(set(found)), "a key came twice"
+        assert len(scanned) == len(set(scanned)), "a key came twice"
         must = {
             key
             for key, at_ms in self.acknowledged.items()
             if at_ms < began_ms and self.deleting.get(key, ended_ms) >= ended_ms
         }
-        assert not must - set(found), "acknowledged before, not deleted, and missed"
-        assert not set(found) - set(self.written), "a key that nobody has written"
+        assert not must - set(scanned), "acknowledged before, not deleted, and missed"
+        assert not set(scanned) - set(self.written), "a key that nobody has written"
         gone = {key for key, at_ms in self.deleted.items() if at_ms < began_ms}
-        assert not gone & set(found), "a key whose deletion was acknowledged before"
+        assert not gone & set(scanned), "a key whose deletion was acknowledged before"
 
 
 @pytest.mark.thorough
@@ -947,12 +947,12 @@ def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults
     def scanner(kv: dynamo.Client) -> None:
         nonlocal complete, errors
         while ledger.writers:
-            began_ms, found = sim.now_ms, []
+            began_ms, scanned = sim.now_ms, []
             scan = kv.scan()
             for _ in range(200):
                 try:
                     for entry in scan:
-                        found.append(entry.key)
+                        scanned.append(entry.key)
                     break
                 except dynamo.DynamoError as error:  # too few replicas: resume the scan
                     errors += 1
@@ -961,7 +961,7 @@ def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults
                     sim.advance(0.05)
             if scan.complete:
                 complete += 1
-                ledger.judge(began_ms, sim.now_ms, found)
+                ledger.judge(began_ms, sim.now_ms, scanned)
 
     with SimRing(nodes=5, seed=seed, faults=faults, partitions=16) as sim:
         writers = [ledger.write(sim, f"w{i}", 60) for i in range(3)]
@@ -980,9 +980,9 @@ def test_scan_checker_detects_violations():
     ledger.acknowledged = {"a": 5, "b": 5}
     ledger.deleting = ledger.deleted = {"b": 6}
     ledger.judge(10, 20, ["a", "c"])
-    for found in ([], ["a", "a"], ["a", "x"], ["a", "b"]):
+    for scanned in ([], ["a", "a"], ["a", "x"], ["a", "b"]):
         with pytest.raises(AssertionError):
-            ledger.judge(10, 20, found)
+            ledger.judge(10, 20, scanned)
 
 
 def test_partial_results_require_partial_true() -> None:

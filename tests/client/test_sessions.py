@@ -124,7 +124,7 @@ def test_token_carries_read_contexts_but_does_not_cover_unread_siblings() -> Non
     kv.put("torn", "b", context=None)
     mine.put("torn", "c", context=None)  # learns of the siblings, but does not read them
     again = Session.from_token(session.to_token())
-    assert again.memory.floors == session.memory.floors
+    assert again.memory.min_versions == session.memory.min_versions
     there = kv.with_session(again)
     there["plain"] = 2
     assert kv["plain"] == 2
@@ -182,5 +182,5 @@ def test_a_session_can_be_sent_to_another_process() -> None:
     kv, session = FakeClient(), Session(keys_max=7)
     kv.with_session(session)["k"] = 1
     again = pickle.loads(pickle.dumps(session))
-    assert again.memory.floors == session.memory.floors != {}
+    assert again.memory.min_versions == session.memory.min_versions != {}
     assert again.memory._limit == 7

@@ -27,8 +27,8 @@ BRIEF = 0.02
 
 @pytest.fixture
 def ring():
-    with Ring(nodes=3, seed=1) as found:
-        yield found
+    with Ring(nodes=3, seed=1) as running:
+        yield running
 
 
 @pytest.fixture(params=["fake", "ring"])

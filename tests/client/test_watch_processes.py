@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
 @pytest.fixture(scope="module")
 def ring():
-    with dynamo.local(nodes=3, durability="memory", partitions=8) as found:
-        yield found
+    with dynamo.local(nodes=3, durability="memory", partitions=8) as running:
+        yield running
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Write semantics as histories, in which the clients a, b and c stand for separate processes.
 
 Most tests run on both simulated and real rings. `test_shop` covers contention between processes,
-and `test_client_values` covers the underlying flows step by step.
+and `test_call_flows` covers the underlying flows step by step.
 """
 
 from __future__ import annotations
@@ -229,11 +229,11 @@ def test_threads_that_share_a_client_do_not_lose_each_others_additions(wait: flo
     kv, both = FakeClient(), threading.Barrier(2)
 
     def add(item: str) -> None:
-        found = kv.get("k", [])
+        stored = kv.get("k", [])
         both.wait()
         kv.advance(wait)
         both.wait()
-        kv["k"] = [*found, item]
+        kv["k"] = [*stored, item]
 
     threads = [threading.Thread(target=add, args=(item,)) for item in "xy"]
     for thread in threads:

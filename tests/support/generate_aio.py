@@ -20,7 +20,7 @@ HEADER = '''\
 # Generated from blocking.py. Do not edit: run `python -m tests.support.generate_aio`.
 """The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 '''
-WAITS = re.compile(r"self\._core\.(run|run_batch|one)\(")
+WAITS = re.compile(r"self\._core\.(run|run_batch|run_op)\(")
 CLASSES = [
     "Batch",
     "Bucket",

@@ -27,35 +27,35 @@ def stored(*values: Any) -> list[list[Any]]:
     return [[100 - i, CODER.encode("k", value)] for i, value in enumerate(values)]
 
 
-def found(context: bytes, *values: Any) -> Message:
+def get_ok(context: bytes, *values: Any) -> Message:
     return m.GetOk(1, context, stored(*values), ["n1", "n2"])
 
 
-def written(context: bytes, *siblings: Any) -> Message:
+def put_ok(context: bytes, *siblings: Any) -> Message:
     return m.PutOk(1, context, stored(*siblings), ["n1", "n4"], [["n4", "n2"]], b"own")
 
 
-class Core:
+class ScriptedDriver:
     def __init__(self, run: Callable[[Any], Any]) -> None:
         self.run = run
         self.engine = None
         self.clock = SystemClock()
         self.callers = Callers()
-        self.figures = ClientMetrics()
+        self.metrics = ClientMetrics()
 
 
-class Hand(View[Any]):
+class ScriptedClient(View[Any]):
     """A client whose operations get scripted responses. `ops` records the operations sent."""
 
     def __init__(self, merge: Any = None, **options: Any) -> None:
-        core = Core(lambda flow: self.run(flow, written(b"resolved")))
-        super().__init__(core, Options(**options), Coder(), merge, "default")
+        driver = ScriptedDriver(lambda flow: self.run(flow, put_ok(b"resolved")))
+        super().__init__(driver, Options(**options), Coder(), merge, "default")
         self.ops: list[Op] = []
 
     __slots__ = ("ops",)
 
-    def run(self, flow: Any, *answers: Message | Exception) -> Any:
-        pending = list(answers)
+    def run(self, flow: Any, *responses: Message | Exception) -> Any:
+        pending = list(responses)
         try:
             op = next(flow)
             while True:
@@ -74,20 +74,24 @@ class Hand(View[Any]):
             assert pending == [], "some scripted responses were not used"
             return stop.value
 
-    def put(self, value: Any, *answers: Message, context: Any = dynamo.AUTO, key: Any = "k") -> Any:
-        return self.run(operations.put(self._calls, key, value, context, WriteOptions()), *answers)
+    def put(
+        self, value: Any, *responses: Message, context: Any = dynamo.AUTO, key: Any = "k"
+    ) -> Any:
+        return self.run(
+            operations.put(self._calls, key, value, context, WriteOptions()), *responses
+        )
 
-    def delete(self, *answers: Message, context: Any = dynamo.AUTO) -> Any:
-        return self.run(operations.delete(self._calls, "k", context, WriteOptions()), *answers)
+    def delete(self, *responses: Message, context: Any = dynamo.AUTO) -> Any:
+        return self.run(operations.delete(self._calls, "k", context, WriteOptions()), *responses)
 
-    def get(self, *answers: Message, default: Any = None, merge: Any = None) -> Any:
-        return self.run(operations.get(self._calls, "k", default, merge=merge), *answers)
+    def get(self, *responses: Message, default: Any = None, merge: Any = None) -> Any:
+        return self.run(operations.get(self._calls, "k", default, merge=merge), *responses)
 
-    def read(self, *answers: Message) -> Any:
-        return self.run(operations.read(self._calls, "k"), *answers)
+    def read(self, *responses: Message) -> Any:
+        return self.run(operations.read(self._calls, "k"), *responses)
 
-    def modify(self, fn: Callable[[Any], Any], *answers: Message, default: Any = None) -> Any:
-        return self.run(writing.modify(self._calls, "k", fn, default), *answers)
+    def modify(self, fn: Callable[[Any], Any], *responses: Message, default: Any = None) -> Any:
+        return self.run(writing.modify(self._calls, "k", fn, default), *responses)
 
     @property
     def last(self) -> tuple[int, bytes, Any]:

@@ -256,8 +256,8 @@ def test_killed_node_is_reported_down_and_catches_up_after_a_restart() -> None:
         ring.wait_converged()
         assert ring.status()["hints"] == 0
         with ring.client(via="n2") as there:
-            found = there.get_many([f"k{n}" for n in range(20)], r="all").found
-        assert found == {f"k{n}": -n for n in range(20)}
+            values = there.get_many([f"k{n}" for n in range(20)], r="all").found
+        assert values == {f"k{n}": -n for n in range(20)}
 
 
 def test_wiped_and_stopped_nodes_recover() -> None:
@@ -502,8 +502,8 @@ def test_asyncio_clients_share_the_virtual_time_of_their_loop() -> None:
         async with asyncio.TaskGroup() as group:
             jobs = [group.create_task(kv.put(f"k{n}", n)) for n in range(10)]
         assert all(job.result().acked_by for job in jobs)
-        found = await kv.get_many([f"k{n}" for n in range(11)])
-        assert found.missing == ["k10"]
+        values = await kv.get_many([f"k{n}" for n in range(11)])
+        assert values.missing == ["k10"]
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(60):
                 await asyncio.Event().wait()

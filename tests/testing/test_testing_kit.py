@@ -54,13 +54,13 @@ def values_come_back(kv: dynamo.Client) -> Any:
     ]  # fmt: skip
     for number, value in enumerate(values):
         kv[f"v{number}"] = value
-    found = [kv[f"v{number}"] for number in range(len(values))]
-    assert found == values
+    observed = [kv[f"v{number}"] for number in range(len(values))]
+    assert observed == values
     users = kv.bucket("users", type=User)
     users["ada"] = User("Ada", 3)
     blobs = kv.bucket("blobs", codec="raw")
     blobs["b"] = b"\xff"
-    return found, [type(value) for value in found], users["ada"], blobs["b"]
+    return observed, [type(value) for value in observed], users["ada"], blobs["b"]
 
 
 def siblings_stay_until_somebody_has_seen_them(kv: dynamo.Client) -> Any:
@@ -93,19 +93,19 @@ def puts_leave_or_merge_what_nobody_has_read(kv: dynamo.Client) -> Any:
         seen = kv.read("k").context
         kv.put("k", [1], context=seen)
         kv.put("k", [2], context=seen)
-    found: list[Any] = []
+    observed: list[Any] = []
     for number in (3, 4):
         with dynamo.request():
             kv.put("k", [number])
         with dynamo.request():
-            found.append(sorted(kv.read("k").siblings))
+            observed.append(sorted(kv.read("k").siblings))
     strict = kv.bucket("default", merge=dynamo.merge.raise_)
     merging = kv.bucket("default", merge=dynamo.merge.union)
     with dynamo.request():
-        found.append(failure(lambda: strict.put("k", [5])))
+        observed.append(failure(lambda: strict.put("k", [5])))
         merging.put("k", [5])
     with dynamo.request():
-        return found, sorted(kv.get("k"))
+        return observed, sorted(kv.get("k"))
 
 
 def merges_are_written_back(kv: dynamo.Client) -> Any:
@@ -301,15 +301,15 @@ def test_injected_timeout_is_maybe_applied_whether_or_not_it_was(
 
 
 def test_injected_timeout_is_applied_at_random_by_default() -> None:
-    found = []
+    observed = []
     for seed in range(20):
         fake = FakeClient(seed=seed)
         fake.time_out("k", op="put")
         with pytest.raises(dynamo.QuorumTimeout):
             fake.put("k", 1)
-        found.append(fake.get("k"))
-    assert found.count(1) > 3
-    assert found.count(None) > 3
+        observed.append(fake.get("k"))
+    assert observed.count(1) > 3
+    assert observed.count(None) > 3
 
 
 def test_naive_retry_after_a_timeout_counts_twice(fake: FakeClient) -> None:
@@ -356,11 +356,11 @@ def test_injected_failure_raises_the_real_class_and_applies_nothing(
 
 
 def test_an_exception_object_is_raised_as_it_is(fake: FakeClient) -> None:
-    told = dynamo.Overloaded("come back later", retry_after=3.0)
-    fake.fail(None, told)
+    injected = dynamo.Overloaded("come back later", retry_after=3.0)
+    fake.fail(None, injected)
     with pytest.raises(dynamo.Overloaded) as caught:
         fake.get("whatever")
-    assert caught.value is told
+    assert caught.value is injected
 
 
 def test_overtake_injects_a_concurrent_write(fake: FakeClient) -> None:
@@ -415,7 +415,7 @@ def test_rules_match_by_key_operation_and_count(fake: FakeClient) -> None:
 
 
 @pytest.mark.parametrize(
-    ("tell", "sentence"),
+    ("inject", "sentence"),
     [
         (lambda fake: fake.conflict("k", 1), "at least two values, not 1"),
         (lambda fake: fake.time_out("k", times=0), "times must be a whole number of at least 1"),
@@ -428,10 +428,10 @@ def test_rules_match_by_key_operation_and_count(fake: FakeClient) -> None:
     ],
 )
 def test_invalid_fake_instructions_are_rejected(
-    fake: FakeClient, tell: Callable[[FakeClient], Any], sentence: str
+    fake: FakeClient, inject: Callable[[FakeClient], Any], sentence: str
 ) -> None:
     with pytest.raises(dynamo.ConfigurationError) as caught:
-        tell(fake)
+        inject(fake)
     assert sentence in str(caught.value)
 
 
@@ -578,21 +578,21 @@ def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
 
 
 def test_plugin_imports_lazily_and_reports_the_seed_of_a_failure(tmp_path: Path) -> None:
-    told = of_a_user(tmp_path, OF_A_USER.replace("{count}", "9"))
-    assert "1 failed, 4 passed" in told, told
-    assert "dynamo: dynamo.sim.Ring(nodes=3, seed=" in told
-    assert "faults='mild')   reproduce: pytest --dynamo-seed " in told
-    assert "the history of 'k' in bucket 'default'" in told
+    pytest_run = of_a_user(tmp_path, OF_A_USER.replace("{count}", "9"))
+    assert "1 failed, 4 passed" in pytest_run, pytest_run
+    assert "dynamo: dynamo.sim.Ring(nodes=3, seed=" in pytest_run
+    assert "faults='mild')   reproduce: pytest --dynamo-seed " in pytest_run
+    assert "the history of 'k' in bucket 'default'" in pytest_run
 
 
 def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
-    told = of_a_user(tmp_path, OF_A_USER.replace("{count}", "1"), "--dynamo-seed", "77")
-    assert "1 failed, 4 passed" in told, told
-    assert "dynamo: dynamo.sim.Ring(nodes=3, seed=77, faults='mild')" in told
+    pytest_run = of_a_user(tmp_path, OF_A_USER.replace("{count}", "1"), "--dynamo-seed", "77")
+    assert "1 failed, 4 passed" in pytest_run, pytest_run
+    assert "dynamo: dynamo.sim.Ring(nodes=3, seed=77, faults='mild')" in pytest_run
 
 
 @pytest.mark.net
 @pytest.mark.thorough
 def test_each_test_on_real_nodes_gets_its_own_bucket_and_a_healthy_ring(tmp_path: Path) -> None:
-    told = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
-    assert "2 passed" in told, told
+    pytest_run = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
+    assert "2 passed" in pytest_run, pytest_run

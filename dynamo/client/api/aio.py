@@ -20,8 +20,8 @@ from dynamo.client.api.unsupported import (
     A_REGISTER,
     A_SET,
     DELETE_ALL,
-    Reflexes,
     Unsupported,
+    UnsupportedMethods,
     one_key,
     only_a_key,
 )
@@ -40,8 +40,8 @@ from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
-from dynamo.client.origin import unseen
-from dynamo.client.protocol.op import Op, Patient
+from dynamo.client.origin import failure_logger
+from dynamo.client.protocol.op import Op, StartupOp
 from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
@@ -52,14 +52,14 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 
-class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
+class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     """A namespace of keys, with the methods of `Bucket` as coroutines."""
 
     __slots__ = ()
 
     _core: AsyncioDriver
 
-    _arrival = UnpickledAsyncioDriver
+    _unpickled_driver = UnpickledAsyncioDriver
 
     def _view(self) -> Callable[..., Any]:
         return AsyncBucket
@@ -280,7 +280,7 @@ class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
         options = ReadOptions(r, pr, sloppy, timeout)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = await self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     async def put_many(
         self,
@@ -300,7 +300,7 @@ class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
         options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = await self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     async def delete_many(
         self,
@@ -316,7 +316,7 @@ class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
         options = WriteOptions(w=w, durable=durable, timeout=timeout)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = await self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     async def delete_all(
         self,
@@ -445,14 +445,14 @@ class AsyncBucket(Picklable, Reflexes, View[T], Generic[T]):
     async def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
-        answered(await self._core.one(op))
+        answered(await self._core.run_op(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     async def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
-        op = Patient(m.Ring, b"", until, RingParams())
-        answered(await self._core.one(op))
+        op = StartupOp(m.Ring, b"", until, RingParams())
+        answered(await self._core.run_op(op))
 
     async def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas are in sync and no hints are pending.

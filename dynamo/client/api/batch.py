@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Generic, TypeVar
 
 from dynamo.client.calls import operations
-from dynamo.client.calls.batch import BatchFlow, Flow, batch, later
+from dynamo.client.calls.batch import BatchFlow, Flow, batch, deferred
 from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.results import Results, Written
 from dynamo.client.calls.view import Key, View
@@ -69,7 +69,7 @@ class Changes(Generic[T]):
         self._flows[self._view._calls.full_key(key)] = key, begin
 
     def _all(self) -> BatchFlow:
-        flows = ((key, later(begin)) for key, begin in self._flows.values())
+        flows = ((key, deferred(begin)) for key, begin in self._flows.values())
         return batch(flows, False, self._view._calls.options)
 
     def __repr__(self) -> str:

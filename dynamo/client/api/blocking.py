@@ -19,7 +19,7 @@ from dynamo.client.api.unsupported import (
     A_REGISTER,
     A_SET,
     DELETE_ALL,
-    Reflexes,
+    UnsupportedMethods,
     one_key,
     only_a_key,
 )
@@ -40,8 +40,8 @@ from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
-from dynamo.client.origin import unseen
-from dynamo.client.protocol.op import Op, Patient
+from dynamo.client.origin import failure_logger
+from dynamo.client.protocol.op import Op, StartupOp
 from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
@@ -52,14 +52,14 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 
-class Bucket(Picklable, Reflexes, View[T], Generic[T]):
+class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     """A namespace of keys. It supports `[]` and `in`, but not `len()` or direct iteration."""
 
     __slots__ = ()
 
     _core: BlockingDriver
 
-    _arrival = UnpickledDriver
+    _unpickled_driver = UnpickledDriver
 
     def _view(self) -> Callable[..., Any]:
         return Bucket
@@ -278,7 +278,7 @@ class Bucket(Picklable, Reflexes, View[T], Generic[T]):
         options = ReadOptions(r, pr, sloppy, timeout)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     def put_many(
         self,
@@ -298,7 +298,7 @@ class Bucket(Picklable, Reflexes, View[T], Generic[T]):
         options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     def delete_many(
         self,
@@ -314,7 +314,7 @@ class Bucket(Picklable, Reflexes, View[T], Generic[T]):
         options = WriteOptions(w=w, durable=durable, timeout=timeout)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = self._core.run_batch(flow)
-        return results._handed_out(unseen)
+        return results._for_caller(failure_logger)
 
     def delete_all(
         self,
@@ -467,14 +467,14 @@ class Bucket(Picklable, Reflexes, View[T], Generic[T]):
     def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
-        answered(self._core.one(op))
+        answered(self._core.run_op(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
-        op = Patient(m.Ring, b"", until, RingParams())
-        answered(self._core.one(op))
+        op = StartupOp(m.Ring, b"", until, RingParams())
+        answered(self._core.run_op(op))
 
     def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas are in sync and no hints are pending.

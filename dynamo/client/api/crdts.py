@@ -32,10 +32,10 @@ from dynamo.core.values import convergent as cv
 T = TypeVar("T")
 V = TypeVar("V")
 R = TypeVar("R")
-Soon = Coroutine[Any, Any, T]
+Awaited = Coroutine[Any, Any, T]
 
 
-class _Wire:
+class _Requests:
     """Sends a handle's requests. With asyncio, `put` and `get` return awaitables."""
 
     __slots__ = ("_key", "_kind", "_ttl", "_view")
@@ -64,20 +64,20 @@ class _Wire:
 class _Handle(Changes[R], Generic[V, R]):
     """The base class of all CRDT handles."""
 
-    __slots__ = ("_wire",)
+    __slots__ = ("_requests",)
 
     KIND: ClassVar[int]
 
     def __init__(self, view: View[Any], key: Key, ttl: Seconds | None = None) -> None:
-        self._wire = _Wire(view, key, self.KIND, ttl)
-        super().__init__([], self._wire.put)
+        self._requests = _Requests(view, key, self.KIND, ttl)
+        super().__init__([], self._requests.put)
 
     def __repr__(self) -> str:
-        return repr(self._wire)
+        return repr(self._requests)
 
     def _value(self) -> V:
-        found: V = self._wire.get()
-        return found
+        current: V = self._requests.get()
+        return current
 
 
 # --- each type, for both clients ------------------------------------------------------------------
@@ -218,31 +218,31 @@ class Map(_Map[dict[str, Any], None]):
 # --- asyncio --------------------------------------------------------------------------------------
 
 
-class AsyncCounter(_Counter[Soon[int], Soon[None]]):
+class AsyncCounter(_Counter[Awaited[int], Awaited[None]]):
     """A counter CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
-class AsyncSet(_Set[Soon[set[Any]], Soon[None]]):
+class AsyncSet(_Set[Awaited[set[Any]], Awaited[None]]):
     """A set CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
-class AsyncRegister(_Register[Soon[Any], Soon[None]]):
+class AsyncRegister(_Register[Awaited[Any], Awaited[None]]):
     """A last-write-wins register for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
-class AsyncFlag(_Flag[Soon[bool], Soon[None]]):
+class AsyncFlag(_Flag[Awaited[bool], Awaited[None]]):
     """A boolean flag CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
-class AsyncMap(_Map[Soon[dict[str, Any]], Soon[None]]):
+class AsyncMap(_Map[Awaited[dict[str, Any]], Awaited[None]]):
     """A map CRDT for asyncio. Field updates in an `async with` block are sent as one write.
 
     Nothing is written if the block raises.

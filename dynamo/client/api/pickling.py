@@ -3,7 +3,7 @@
     pool.submit(work, kv, "a")      # the worker gets a client with the same ring and options
 
 Only the configuration is pickled; an access key is referenced by its file path. The unpickled
-client (an "arrival") starts without read contexts and can be closed independently. Arrivals from
+client starts without read contexts and can be closed independently. Unpickled copies of
 the same client share connections, and the most recently used connections stay open until the
 process exits, so tasks do not have to reconnect.
 
@@ -31,7 +31,7 @@ from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed, WrongType
 from dynamo.client.options import Options
-from dynamo.client.origin import after_atexit, freed_in_children, keep, told_of_forks
+from dynamo.client.origin import after_atexit, keep, notify_on_fork, reset_on_fork
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 
@@ -59,7 +59,7 @@ class Picklable:
         _calls: CallContext
         name: str
 
-    _arrival: ClassVar[type[_Arrival]]  # differs per driver
+    _unpickled_driver: ClassVar[type[_UnpickledBase]]  # differs per driver
 
     def __reduce__(self) -> Any:
         ident = getattr(self._core, "ident", None)
@@ -81,10 +81,10 @@ class Picklable:
         }
         seen = None
         if calls.session is not None:
-            from dynamo.client.calls.guarantees import Floors, Session  # imported lazily
+            from dynamo.client.calls.guarantees import Session, SessionContexts  # imported lazily
 
             session = Session(calls.session._limit)
-            session.memory = cast(Floors, calls.session)
+            session.memory = cast(SessionContexts, calls.session)
             seen = session.to_token(), calls.session._limit
         coder = cast(Coder, calls.coder)
         codec = coder._custom or coder.name
@@ -92,12 +92,12 @@ class Picklable:
         return _arrived, (*parts, calls.group_prefix), getattr(self, "__dict__", None) or None
 
     def __copy__(self) -> Any:
-        twin = object.__new__(type(self))
+        duplicate = object.__new__(type(self))
         state = object.__getstate__(self)
         for part in state if isinstance(state, tuple) else (state,):
             for name, value in (part or {}).items():
-                setattr(twin, name, value)
-        return twin
+                setattr(duplicate, name, value)
+        return duplicate
 
     def __deepcopy__(self, memo: Any) -> Any:
         return self.__copy__()
@@ -117,7 +117,9 @@ def _arrived(
     """Rebuild a pickled client or bucket."""
     options = Options(**given)
     view = object.__new__(kind)
-    View.__init__(view, kind._arrival(ident, options), options, Coder(codec, type_), merge, name)
+    View.__init__(
+        view, kind._unpickled_driver(ident, options), options, Coder(codec, type_), merge, name
+    )
     view._calls.group_prefix = group
     if seen is not None:
         from dynamo.client.calls.guarantees import Session
@@ -129,8 +131,8 @@ def _arrived(
 # --- unpickled clients ----------------------------------------------------------------------------
 
 
-class _Arrival:
-    """Replaces the core of an unpickled client, and delegates calls to a shared core."""
+class _UnpickledBase:
+    """Replaces the driver of an unpickled client, and delegates calls to a shared driver."""
 
     def __init__(self, ident: bytes, options: Options) -> None:
         self.ident = ident
@@ -141,9 +143,9 @@ class _Arrival:
         self._core: BlockingDriver | AsyncioDriver | None = None
 
     @property
-    def figures(self) -> ClientMetrics:
+    def metrics(self) -> ClientMetrics:
         """The combined metrics of all clients that share the connections."""
-        return ClientMetrics() if self._core is None else self._core.figures
+        return ClientMetrics() if self._core is None else self._core.metrics
 
     @property
     def engine(self) -> Engine | None:
@@ -158,8 +160,8 @@ class _Arrival:
             raise ClientClosed("the client is closed")
 
 
-class UnpickledDriver(_Arrival):
-    """The core of an unpickled blocking client."""
+class UnpickledDriver(_UnpickledBase):
+    """The driver of an unpickled blocking client."""
 
     _core: BlockingDriver | None
 
@@ -167,9 +169,9 @@ class UnpickledDriver(_Arrival):
         """Execute a flow in this thread."""
         return self._shared().run(flow)
 
-    def one(self, op: Op) -> Op:
+    def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
-        return self._shared().one(op)
+        return self._shared().run_op(op)
 
     def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Execute a batch in this thread."""
@@ -178,142 +180,142 @@ class UnpickledDriver(_Arrival):
     def _shared(self) -> BlockingDriver:
         self._check()
         if self._core is None:
-            self._core = _cores.get(self.ident, self._options)
+            self._core = _shared_drivers.get(self.ident, self._options)
         return self._core
 
 
-class _Cores:
-    """Shared cores by original client. A core closes once it is neither in use nor cached."""
+class _SharedDrivers:
+    """Shared drivers by original client. A driver closes once it is neither in use nor cached."""
 
     def __init__(self) -> None:
-        self._lock = freed_in_children(threading.RLock())
+        self._lock = reset_on_fork(threading.RLock())
         self._all: WeakValueDictionary[bytes, BlockingDriver] = WeakValueDictionary()
         self._kept: OrderedDict[bytes, BlockingDriver] = OrderedDict()
 
     def get(self, ident: bytes, options: Options) -> BlockingDriver:
-        """The core for all arrivals of one client."""
+        """The driver for all unpickled copies of one client."""
         dropped = None  # finalized after the lock is released
         with self._lock:
-            core = self._all.get(ident)
-            if core is None:
-                core = self._all[ident] = BlockingDriver(options)
-                core.created_at = ""  # suppresses the ResourceWarning
-            self._kept[ident] = core
+            driver = self._all.get(ident)
+            if driver is None:
+                driver = self._all[ident] = BlockingDriver(options)
+                driver.created_at = ""  # suppresses the ResourceWarning
+            self._kept[ident] = driver
             self._kept.move_to_end(ident)
             if len(self._kept) > KEPT_MAX:
                 dropped = self._kept.popitem(last=False)
         del dropped
-        return core
+        return driver
 
     def close(self) -> None:
-        """Close all cores at process exit."""
-        for core in list(self._all.values()):
-            core.close()
+        """Close all drivers at process exit."""
+        for driver in list(self._all.values()):
+            driver.close()
 
 
-_cores = _Cores()
-after_atexit(_cores.close)
+_shared_drivers = _SharedDrivers()
+after_atexit(_shared_drivers.close)
 
 
 # --- asyncio --------------------------------------------------------------------------------------
 
 
-class UnpickledAsyncioDriver(_Arrival):
-    """The core of an unpickled asyncio client. Connections are shared within one event loop."""
+class UnpickledAsyncioDriver(_UnpickledBase):
+    """The driver of an unpickled asyncio client. Connections are shared within one event loop."""
 
     async def run(self, flow: Flow[R]) -> R:
         """Execute a flow in this task."""
-        with self._shared() as core:
-            return await core.run(flow)
+        with self._shared() as driver:
+            return await driver.run(flow)
 
-    async def one(self, op: Op) -> Op:
+    async def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
-        with self._shared() as core:
-            return await core.one(op)
+        with self._shared() as driver:
+            return await driver.run_op(op)
 
     async def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Execute a batch in this task."""
-        with self._shared() as core:
-            return await core.run_batch(flow)
+        with self._shared() as driver:
+            return await driver.run_batch(flow)
 
-    def _shared(self) -> _InLoop:
+    def _shared(self) -> _LoopDriver:
         self._check()
-        found = _in_loops.get(self.ident, self._options)
-        self._core = found.core
-        return found
+        shared = _loop_drivers.get(self.ident, self._options)
+        self._core = shared.driver
+        return shared
 
 
-class _InLoop:
-    """A core and its number of calls in flight. Accessed only from its own event loop."""
+class _LoopDriver:
+    """A driver and its number of calls in flight. Accessed only from its own event loop."""
 
-    def __init__(self, core: AsyncioDriver, loop: AbstractEventLoop) -> None:
-        self.core = core
+    def __init__(self, driver: AsyncioDriver, loop: AbstractEventLoop) -> None:
+        self.driver = driver
         self.loop = loop
         self._calls = 0
         self._kept = True
 
     def __enter__(self) -> AsyncioDriver:
         self._calls += 1
-        return self.core
+        return self.driver
 
     def __exit__(self, *_: object) -> None:
         self._calls -= 1
         self._close_unused()
 
-    def let_go(self) -> None:
-        """Close the core after its last call."""
+    def release(self) -> None:
+        """Close the driver after its last call."""
         self._kept = False
         self._close_unused()
 
     def _close_unused(self) -> None:
         if not self._kept and not self._calls:
-            self.core.close()
+            self.driver.close()
 
 
-class _InLoops:
-    """Shared cores by original client and event loop."""
+class _LoopDrivers:
+    """Shared drivers by original client and event loop."""
 
     def __init__(self) -> None:
-        self._lock = freed_in_children(threading.RLock())
-        self._kept: OrderedDict[tuple[bytes, AbstractEventLoop], _InLoop] = OrderedDict()
-        told_of_forks(self)
+        self._lock = reset_on_fork(threading.RLock())
+        self._kept: OrderedDict[tuple[bytes, AbstractEventLoop], _LoopDriver] = OrderedDict()
+        notify_on_fork(self)
 
     def forked(self) -> None:
-        """Discard the parent's cores after a fork."""
+        """Discard the parent's drivers after a fork."""
         keep(self._kept)
         self._kept = OrderedDict()
 
-    def get(self, ident: bytes, options: Options) -> _InLoop:
-        """The core for all arrivals of one client in the running loop."""
+    def get(self, ident: bytes, options: Options) -> _LoopDriver:
+        """The driver for all unpickled copies of one client in the running loop."""
         import asyncio
 
         from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 
         loop = asyncio.get_running_loop()
         with self._lock:
-            found = self._kept.get((ident, loop))
-            if found is None:
+            shared = self._kept.get((ident, loop))
+            if shared is None:
                 self._make_room()
-                core = AsyncioDriver(options)
-                core.created_at = ""  # suppresses the ResourceWarning
-                found = self._kept[ident, loop] = _InLoop(core, loop)
+                driver = AsyncioDriver(options)
+                driver.created_at = ""  # suppresses the ResourceWarning
+                shared = self._kept[ident, loop] = _LoopDriver(driver, loop)
             self._kept.move_to_end((ident, loop))
-            return found
+            return shared
 
     def _make_room(self) -> None:
         over = [key for key, each in self._kept.items() if each.loop.is_closed()]
         for key in over:
-            self._kept.pop(key).core.close()
+            self._kept.pop(key).driver.close()
         if len(self._kept) >= KEPT_MAX:
             _, oldest = self._kept.popitem(last=False)
             with suppress(RuntimeError):  # its loop just closed; connections close at exit
-                oldest.loop.call_soon_threadsafe(oldest.let_go)
+                oldest.loop.call_soon_threadsafe(oldest.release)
 
     def close(self) -> None:
-        """Close all cores at process exit."""
+        """Close all drivers at process exit."""
         for each in list(self._kept.values()):
-            each.core.close()
+            each.driver.close()
 
 
-_in_loops = _InLoops()
-after_atexit(_in_loops.close)
+_loop_drivers = _LoopDrivers()
+after_atexit(_loop_drivers.close)

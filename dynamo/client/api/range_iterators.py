@@ -34,12 +34,12 @@ class Range(_Range[T]):
         return self
 
     def __next__(self) -> Entry[T]:
-        while (found := self._walk.take()) is None:
+        while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopIteration
             self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._core)
-        return scanned_entry(self._group._calls, found)
+        return scanned_entry(self._group._calls, scanned)
 
 
 class AsyncRange(_Range[T]):
@@ -51,9 +51,9 @@ class AsyncRange(_Range[T]):
         return self
 
     async def __anext__(self) -> Entry[T]:
-        while (found := self._walk.take()) is None:
+        while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopAsyncIteration
             await self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._core)
-        return scanned_entry(self._group._calls, found)
+        return scanned_entry(self._group._calls, scanned)

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from dynamo.client.api.blocking import Bucket
 from dynamo.client.calls import operations
-from dynamo.client.calls.answers import Identical, answered, joined
+from dynamo.client.calls.answers import Identical, answered, merge_crdt_siblings
 from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.causality.context import Context
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
@@ -49,11 +49,11 @@ class Held(NamedTuple):
     identical: bool
 
     @classmethod
-    def of(cls, answer: m.WithValues) -> Held:
+    def of(cls, response: m.WithValues) -> Held:
         values = [
-            Stored(*value[m.VALUE_PAYLOAD : m.VALUE_EXPIRES_MS + 1]) for value in answer.values
+            Stored(*value[m.VALUE_PAYLOAD : m.VALUE_EXPIRES_MS + 1]) for value in response.values
         ]
-        return cls(answer.context, values, bool(getattr(answer, "identical", 0)))
+        return cls(response.context, values, bool(getattr(response, "identical", 0)))
 
     @staticmethod
     def joined(values: list[Stored]) -> list[Stored]:
@@ -61,7 +61,7 @@ class Held(NamedTuple):
         if len(values) < 2:
             return values
         stamped = [[-at, *value] for at, value in enumerate(values)]
-        return [Stored(*value[m.VALUE_PAYLOAD :]) for value in joined(stamped)]
+        return [Stored(*value[m.VALUE_PAYLOAD :]) for value in merge_crdt_siblings(stamped)]
 
     @property
     def payloads(self) -> list[bytes]:
@@ -112,11 +112,11 @@ class Raw:
 
     def fetch(self, walk: Walk) -> list[Found]:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
-        found = list(iter(walk.take, None))
-        if not found:
+        scanned = list(iter(walk.take, None))
+        if not scanned:
             self._core.run_batch(walk.fetch())
-            found = list(iter(walk.take, None))
-        return found
+            scanned = list(iter(walk.take, None))
+        return scanned
 
     # --- single keys --------------------------------------------------------------------------
 
@@ -156,8 +156,8 @@ class Raw:
         mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
         op = self._calls.put_op(full, self._calls.deadline_ms(), params, context or b"", mode)
         yield op
-        answer: m.WithValues = answered(op)
-        return answer
+        response: m.WithValues = answered(op)
+        return response
 
     def run(self, flow: Flow[T]) -> T:
         """Run one flow to completion."""
@@ -166,20 +166,20 @@ class Raw:
 
     def entry(self, key: Any) -> tuple[Entry[Any], list[Stored]]:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
-        calls, began = self._calls, moment()
-        op = self._core.one(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
+        calls, began = self._calls, logical_time()
+        op = self._core.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
         return operations.entry_of(calls, key, began, op), Held.of(answered(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""
         full = self._calls.full_key(key)
-        answer = self.run(
+        response = self.run(
             self.put(full, value.payload, context, 0, False, value.expires_ms, m.NO_TTL)
         )
-        assert isinstance(answer, m.PutOk), "only IF_SAME can cause a conflict"
-        siblings = self._calls.decode_all(key, answer.values)
-        written = None if siblings else Context(answer.context)
-        return Written(written, siblings, answer.acked, dict(answer.stand_ins))
+        assert isinstance(response, m.PutOk), "only IF_SAME can cause a conflict"
+        siblings = self._calls.decode_all(key, response.values)
+        written = None if siblings else Context(response.context)
+        return Written(written, siblings, response.acked, dict(response.stand_ins))
 
     def resolve(self, key: Any, value: Any, context: Context) -> Written:
         """Replace the versions in `context` with a new value, and keep their expiry."""
@@ -194,8 +194,10 @@ class Raw:
     def properties(self) -> dict[bytes, reports.Bucket]:
         """Return the properties of every bucket that has any."""
         op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
-        answer = answered(self._core.one(op))
-        return {bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(answer.body)["buckets"]}
+        response = answered(self._core.run_op(op))
+        return {
+            bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(response.body)["buckets"]
+        }
 
     def newest(self) -> frozenset[bytes]:
         """Return the names of all last-write-wins buckets."""
@@ -205,7 +207,7 @@ class Raw:
 
     def tag(self) -> str:
         """Return the ring's unique id, which does not depend on its name."""
-        answered(self._core.one(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
+        answered(self._core.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
         return self._core.engine.tag.hex()
 
     # --- many ---------------------------------------------------------------------------------

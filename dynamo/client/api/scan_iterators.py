@@ -70,14 +70,14 @@ class Scan(_Scan[T]):
         return self
 
     def __next__(self) -> Entry[T]:
-        found = None if self._over else self._walk.take()
-        while found is None:
+        scanned = None if self._over else self._walk.take()
+        while scanned is None:
             if self._over or self._walk.complete:
                 raise StopIteration
             self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
-            found = self._walk.take()
+            scanned = self._walk.take()
         self._binding.check(self._bucket._core)
-        return scanned_entry(self._bucket._calls, found)
+        return scanned_entry(self._bucket._calls, scanned)
 
     def close(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""
@@ -104,14 +104,14 @@ class AsyncScan(_Scan[T]):
         return self
 
     async def __anext__(self) -> Entry[T]:
-        found = None if self._over else self._walk.take()
-        while found is None:
+        scanned = None if self._over else self._walk.take()
+        while scanned is None:
             if self._over or self._walk.complete:
                 raise StopAsyncIteration
             await self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
-            found = self._walk.take()
+            scanned = self._walk.take()
         self._binding.check(self._bucket._core)
-        return scanned_entry(self._bucket._calls, found)
+        return scanned_entry(self._bucket._calls, scanned)
 
     async def aclose(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""

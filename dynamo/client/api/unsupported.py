@@ -91,7 +91,7 @@ class Unsupported:
         raise NoSuchCall(f"{kind.__name__} has no {self._name}(): {self._hint}")
 
 
-class Reflexes:
+class UnsupportedMethods:
     """A mixin that suggests an alternative for each method in `INSTEAD`."""
 
     __slots__ = ()
@@ -102,7 +102,7 @@ class Reflexes:
 
 
 for _name, _text in INSTEAD.items():
-    setattr(Reflexes, _name, Unsupported(_name, _text))
+    setattr(UnsupportedMethods, _name, Unsupported(_name, _text))
 
 
 def only_a_key(hint: str) -> Callable[[F], F]:

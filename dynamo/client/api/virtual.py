@@ -1,7 +1,7 @@
 """Clients that run on a virtual clock, for fakes and simulated rings.
 
 Codecs, contexts, merge functions and batches use the same code as `dynamo.Client` and
-`dynamo.AsyncClient`. Only the sockets are replaced, by a driver that executes operations and
+`dynamo.AsyncClient`. Only the sockets are replaced, by a transport that executes operations and
 supplies the time.
 """
 
@@ -30,7 +30,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Driver(Protocol):
+class Transport(Protocol):
     """Executes one client's operations on a virtual clock."""
 
     @property
@@ -38,7 +38,7 @@ class Driver(Protocol):
         """The client's virtual clock."""
 
     @property
-    def figures(self) -> ClientMetrics:
+    def metrics(self) -> ClientMetrics:
         """The client's metrics."""
 
     @property
@@ -58,48 +58,48 @@ class Driver(Protocol):
         """Fail all operations in flight."""
 
 
-class Waiting(Driver, Protocol):
-    """A driver for blocking clients."""
+class BlockingTransport(Transport, Protocol):
+    """A transport for blocking clients."""
 
     def wait(self, ready: Callable[[], bool]) -> None:
         """Let virtual time pass until `ready()`."""
 
 
 class VirtualCallClock:
-    """The `CallClock` of a driver."""
+    """The `CallClock` of a transport."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._clock = driver.clock
-        self.until_ms = driver.clock.until_ms
-        self.wall_ms = driver.wall_ms
+    def __init__(self, transport: Transport) -> None:
+        self._clock = transport.clock
+        self.until_ms = transport.clock.until_ms
+        self.wall_ms = transport.wall_ms
 
     def now_ms(self) -> int:
         return self._clock.now_ms
 
 
-class Core:
+class VirtualDriver:
     """The virtual-time counterpart of `thread_driver.BlockingDriver`, shared by all views of a
     client.
     """
 
-    def __init__(self, driver: Waiting) -> None:
+    def __init__(self, transport: BlockingTransport) -> None:
         self.callers = Callers()
         self.closed = False
-        self.clock = VirtualCallClock(driver)
-        self.driver = driver
-        self.figures = driver.figures
-        self.engine = driver.engine
+        self.clock = VirtualCallClock(transport)
+        self.transport = transport
+        self.metrics = transport.metrics
+        self.engine = transport.engine
 
     def run(self, flow: Flow[R]) -> R:
         """Run a flow to completion."""
         try:
             op = next(flow)
             while True:
-                op = flow.send(self.one(op))
+                op = flow.send(self.run_op(op))
         except StopIteration as stop:
             return cast(R, stop.value)
 
-    def one(self, op: Op) -> Op:
+    def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
         self._exchange([op], [])
         return op
@@ -122,7 +122,7 @@ class Core:
             return cast(Results, stop.value)
         finally:
             for op in under_way:  # the batch ended early
-                self.driver.cancel(op)
+                self.transport.cancel(op)
 
     def _exchange(self, ops: list[Op], done: list[Op]) -> None:
         """Start `ops`, and return once at least one operation has finished into `done`."""
@@ -131,20 +131,20 @@ class Core:
         finished = False
         try:
             for op in ops:
-                self.driver.begin(op, done.append)
+                self.transport.begin(op, done.append)
             if not done:
-                self.driver.wait(lambda: bool(done))
+                self.transport.wait(lambda: bool(done))
             finished = True
         finally:
             if not finished:
                 for op in ops:
-                    self.driver.cancel(op)
+                    self.transport.cancel(op)
 
     def close(self) -> None:
         """Fail all operations in flight."""
         if not self.closed:
             self.closed = True
-            self.driver.close()
+            self.transport.close()
 
 
 class VirtualBucket(Bucket[T]):
@@ -161,48 +161,50 @@ class VirtualClient(VirtualBucket[Any], Client):
 
     __slots__ = ()
 
-    def __init__(self, driver: Waiting, options: Options, merge: Any, codec: Any) -> None:
-        coder, chosen = _ways(options, merge, codec)
-        View.__init__(self, Core(driver), options, coder, chosen, options.bucket)
+    def __init__(
+        self, transport: BlockingTransport, options: Options, merge: Any, codec: Any
+    ) -> None:
+        coder, chosen = _coder_and_merge(options, merge, codec)
+        View.__init__(self, VirtualDriver(transport), options, coder, chosen, options.bucket)
         if options.wait_ms:
             self.ping(options.wait_ms / 1000)
 
 
-def _ways(options: Options, merge: Any, codec: Any) -> tuple[Coder, Merge | None]:
+def _coder_and_merge(options: Options, merge: Any, codec: Any) -> tuple[Coder, Merge | None]:
     return Coder(options.codec if codec is None else codec), checked_merge(merge)
 
 
 # --- asyncio --------------------------------------------------------------------------------------
 
 
-class AsyncWaiting(Driver, Protocol):
-    """A driver for asyncio clients."""
+class AsyncioTransport(Transport, Protocol):
+    """A transport for asyncio clients."""
 
-    def promise(self) -> Any:
+    def create_future(self) -> Any:
         """Return a future of the event loop that runs on the ring's virtual time."""
 
 
-class AsyncCore:
+class VirtualAsyncioDriver:
     """The virtual-time counterpart of `asyncio_driver.AsyncioDriver`."""
 
-    def __init__(self, driver: AsyncWaiting) -> None:
+    def __init__(self, transport: AsyncioTransport) -> None:
         self.callers = Callers()
         self.closed = False
-        self.clock = VirtualCallClock(driver)
-        self.driver = driver
-        self.figures = driver.figures
-        self.engine = driver.engine
+        self.clock = VirtualCallClock(transport)
+        self.transport = transport
+        self.metrics = transport.metrics
+        self.engine = transport.engine
 
     async def run(self, flow: Flow[R]) -> R:
         """Execute a flow in this task."""
         try:
             op = next(flow)
             while True:
-                op = flow.send(await self.one(op))
+                op = flow.send(await self.run_op(op))
         except StopIteration as stop:
             return cast(R, stop.value)
 
-    async def one(self, op: Op) -> Op:
+    async def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
         done: list[Op] = []
         await self._exchange([op], done, {op: None})
@@ -225,12 +227,12 @@ class AsyncCore:
             return cast(Results, stop.value)
         finally:
             for op in under_way:
-                self.driver.cancel(op)
+                self.transport.cancel(op)
 
     async def _exchange(self, ops: list[Op], done: list[Op], under_way: dict[Op, None]) -> None:
         if self.closed:
             raise ClientClosed("the client is closed")
-        promise = self.driver.promise()
+        future = self.transport.create_future()
 
         def ended(op: Op) -> None:
             done.append(op)
@@ -240,22 +242,22 @@ class AsyncCore:
         finished = False
         try:
             for op in under_way:
-                op.waiter = promise
+                op.waiter = future
             for op in ops:
-                self.driver.begin(op, ended)
+                self.transport.begin(op, ended)
             if not done:
-                await promise
+                await future
             finished = True
         finally:
             if not finished:
                 for op in under_way:
-                    self.driver.cancel(op)
+                    self.transport.cancel(op)
 
     def close(self) -> None:
         """Fail all operations in flight."""
         if not self.closed:
             self.closed = True
-            self.driver.close()
+            self.transport.close()
 
 
 class VirtualAsyncBucket(AsyncBucket[T]):
@@ -272,6 +274,8 @@ class VirtualAsyncClient(VirtualAsyncBucket[Any], AsyncClient):
 
     __slots__ = ()
 
-    def __init__(self, driver: AsyncWaiting, options: Options, merge: Any, codec: Any) -> None:
-        coder, chosen = _ways(options, merge, codec)
-        View.__init__(self, AsyncCore(driver), options, coder, chosen, options.bucket)
+    def __init__(
+        self, transport: AsyncioTransport, options: Options, merge: Any, codec: Any
+    ) -> None:
+        coder, chosen = _coder_and_merge(options, merge, codec)
+        View.__init__(self, VirtualAsyncioDriver(transport), options, coder, chosen, options.bucket)

@@ -177,7 +177,7 @@ class Watch(_Watch[T]):
 
     def _wake(self, interrupt: Op) -> None:
         with suppress(ClientClosed):
-            self._bucket._core.one(interrupt)
+            self._bucket._core.run_op(interrupt)
 
     def __enter__(self) -> Self:
         return self
@@ -213,7 +213,7 @@ class AsyncWatch(_Watch[T]):
         """End the iteration, also from another task. An unused watch need not be closed."""
         if (interrupt := self._watcher.close()) is not None:
             with suppress(ClientClosed):
-                await self._bucket._core.one(interrupt)
+                await self._bucket._core.run_op(interrupt)
 
     async def __aenter__(self) -> Self:
         with self._exclusive():

@@ -18,20 +18,20 @@ class Identical(list[Any]):
     """Siblings that are plain puts of the same bytes. They read as one value."""
 
 
-def siblings_of(answer: m.WithValues) -> list[Any]:
+def siblings_of(response: m.WithValues) -> list[Any]:
     """Return a response's values, as `Identical` if the node reports that they are."""
-    return Identical(answer.values) if getattr(answer, "identical", 0) else answer.values
+    return Identical(response.values) if getattr(response, "identical", 0) else response.values
 
 
 def answered(op: Op) -> Any:
     """Return a finished operation's response (see `ANSWERS`), or raise its error."""
     if op.error is not None:
         raise op.error
-    answer = op.answer
-    assert answer is not None, "flows are resumed when their operation has ended"
-    if type(answer) in _WITH_VALUES and len(answer.values) > 1:
-        return replace(answer, values=joined(siblings_of(answer)))
-    return answer
+    response = op.answer
+    assert response is not None, "flows are resumed when their operation has ended"
+    if type(response) in _WITH_VALUES and len(response.values) > 1:
+        return replace(response, values=merge_crdt_siblings(siblings_of(response)))
+    return response
 
 
 def left_ms(values: list[Any]) -> int:
@@ -65,7 +65,7 @@ def _merged(siblings: list[Any]) -> list[Any]:
     return merged
 
 
-def joined(values: list[Any]) -> list[Any]:
+def merge_crdt_siblings(values: list[Any]) -> list[Any]:
     """Return a key's values, newest first, with CRDT states of the same type merged."""
     kinds: dict[int, list[Any]] = {}
     plain = [value for value in values if value[m.VALUE_PAYLOAD][:1] != b"\x05"]

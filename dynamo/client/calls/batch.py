@@ -46,20 +46,20 @@ class _Batch:
 
     __slots__ = (
         "_fastest_ms",
-        "_most",
         "_rejected",
+        "_window_max",
         "_writes",
         "active",
         "bytes",
         "ended",
         "issue",
-        "room",
+        "window",
     )
 
     def __init__(self, ended: Ended, most: int) -> None:
         self.ended = ended
-        self._most = most
-        self.room = float(most)  # the limit on operations in flight
+        self._window_max = most
+        self.window = float(most)  # the limit on operations in flight
         self._writes = False  # whether any operation was a put
         self._rejected = False  # whether any operation met an overloaded node
         self._fastest_ms: dict[str, int] = {}  # the lowest put latency of each coordinator
@@ -78,8 +78,8 @@ class _Batch:
         else:
             if not self._writes and op.kind is Put:
                 self._writes = True
-                self.room = min(self.room, WRITE_OPS)
-            op.slot = (key, flow)
+                self.window = min(self.window, WRITE_OPS)
+            op.batch_entry = (key, flow)
             self.issue.append(op)
             self.active += 1
             self.bytes += op.size
@@ -89,15 +89,15 @@ class _Batch:
         self.active -= 1
         self.bytes -= ended.size
         if ended.failure is not None and ended.failure[1].code == OVERLOADED:
-            self.room = max(self.room - 1, min(BATCH_OPS_MIN, self._most))
+            self.window = max(self.window - 1, min(BATCH_OPS_MIN, self._window_max))
             self._rejected = True
         elif ended.kind is Put and ended.answer is not None and self._was_queued(ended):
-            if self.room > WRITE_OPS_MIN:
-                self.room -= WRITE_STEP
-        elif self.room < self._most:
+            if self.window > WRITE_OPS_MIN:
+                self.window -= WRITE_STEP
+        elif self.window < self._window_max:
             step = WRITE_STEP if ended.kind is Put and not self._rejected else 1 / GROWS_EVERY
-            self.room = min(self.room + step, self._most)
-        key, flow = ended.slot
+            self.window = min(self.window + step, self._window_max)
+        key, flow = ended.batch_entry
         self.advance(key, flow, ended)
 
     def _was_queued(self, put: Op) -> bool:
@@ -125,7 +125,7 @@ def stream(
     bytes_max = min(BATCH_BYTES, options.max_queued_bytes // 2)
     exhausted = False
     while True:
-        while not exhausted and state.active < state.room and state.bytes < bytes_max:
+        while not exhausted and state.active < state.window and state.bytes < bytes_max:
             job = next(waiting, None)
             if job is None:
                 exhausted = True
@@ -169,12 +169,12 @@ def batch(
     return results
 
 
-def later(begin: Callable[[], Flow[Any]]) -> Flow[Any]:
+def deferred(begin: Callable[[], Flow[Any]]) -> Flow[Any]:
     """Create a flow lazily, so that a value that cannot be encoded fails only its own key."""
     return (yield from begin())
 
 
 def failing(error: Exception) -> Flow[Any]:
-    """A flow that raises `error` when it starts. Unlike `later`, it costs other keys nothing."""
+    """A flow that raises `error` when it starts. Unlike `deferred`, it costs other keys nothing."""
     yield from ()
     raise error

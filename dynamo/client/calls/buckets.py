@@ -43,7 +43,7 @@ def read(calls: CallContext) -> Flow[Properties]:
     """Read the bucket's properties from one node."""
     op = Op(m.Status, b"", calls.deadline_ms(), StatusParams("buckets"), tries=calls.options.tries)
     yield op
-    return _properties(_held(calls, answered(op).body))
+    return _properties(_bucket_fields(calls, answered(op).body))
 
 
 def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
@@ -61,15 +61,17 @@ def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
     body = msgspec.json.encode({"bucket": calls.prefix[1:].hex(), "set": wanted})
     op = Op(m.Change, b"", until, ChangeParams("bucket", body), tries=calls.options.tries)
     yield op
-    answer: m.Changed = answered(op)
-    told = msgspec.json.decode(answer.body)
-    if not answer.done:
-        raise ConfigurationError(f"bucket {calls.bucket!r}: {told['error']}")
-    yield from _known(calls, _properties(told), op.ended_ms, until)
-    return _properties(told)
+    response: m.Changed = answered(op)
+    report = msgspec.json.decode(response.body)
+    if not response.done:
+        raise ConfigurationError(f"bucket {calls.bucket!r}: {report['error']}")
+    yield from _wait_for_members(calls, _properties(report), op.ended_ms, until)
+    return _properties(report)
 
 
-def _known(calls: CallContext, made: Properties, now_ms: int, until: int) -> Flow[None]:
+def _wait_for_members(
+    calls: CallContext, expected: Properties, now_ms: int, until: int
+) -> Flow[None]:
     """Wait until every reachable member has the new properties."""
     ring = Op(m.Ring, b"", until, RingParams())
     yield ring
@@ -78,24 +80,24 @@ def _known(calls: CallContext, made: Properties, now_ms: int, until: int) -> Flo
             op = status_request(name, "buckets", min(until, now_ms + ROUND_MS))
             yield op
             now_ms = op.ended_ms
-            if op.answer is None or _properties(_held(calls, op.answer.body)) == made:
+            if op.answer is None or _properties(_bucket_fields(calls, op.answer.body)) == expected:
                 break
             pause = Op(PAUSE, b"", now_ms + PAUSE_MS)
             yield pause
             now_ms = pause.ended_ms
 
 
-def _held(calls: CallContext, answer: bytes) -> dict[str, Any]:
+def _bucket_fields(calls: CallContext, body: bytes) -> dict[str, Any]:
     """Find the bucket in a node's response. Returns {} if it has no properties."""
     name = calls.prefix[1:].hex()
-    found = msgspec.json.decode(answer).get("buckets", ())
-    return next((held for held in found if held["bucket"] == name), {})
+    listed = msgspec.json.decode(body).get("buckets", ())
+    return next((fields for fields in listed if fields["bucket"] == name), {})
 
 
-def _properties(held: dict[str, Any]) -> Properties:
-    if not held:
+def _properties(fields: dict[str, Any]) -> Properties:
+    if not fields:
         return Properties()
-    ttl_ms = held["ttl_ms"]
+    ttl_ms = fields["ttl_ms"]
     return Properties(
-        held["conflicts"], held["type"], held["r"], held["w"], ttl_ms and ttl_ms / 1000
+        fields["conflicts"], fields["type"], fields["r"], fields["w"], ttl_ms and ttl_ms / 1000
     )

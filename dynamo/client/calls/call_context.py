@@ -16,7 +16,7 @@ from dynamo.client.calls.answers import Identical
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.ranges import RangeWalk, encoded
 from dynamo.client.calls.scan import Position, Walk
-from dynamo.client.causality.context_cache import ContextCache, SharedContexts, moment
+from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, level, seconds_ms
@@ -74,9 +74,9 @@ class ValueCoder(Protocol):
 class ContextCaches(Protocol):
     """The causal contexts that a client's callers have seen; see `causality.callers`."""
 
-    common: SharedContexts
+    shared: SharedContexts
 
-    def memory(self) -> ContextCache:
+    def current_cache(self) -> ContextCache:
         """Return the current caller's cache."""
 
 
@@ -86,7 +86,7 @@ class CallDriver(Protocol):
     @property
     def callers(self) -> ContextCaches: ...
     @property
-    def figures(self) -> ClientMetrics: ...
+    def metrics(self) -> ClientMetrics: ...
     @property
     def engine(self) -> Engine | None: ...
 
@@ -99,11 +99,11 @@ class SessionCache(ContextCache):
 
     __slots__ = ()
 
-    floors: dict[bytes, Versions]
+    min_versions: dict[bytes, Versions]
 
     def fresh(self, full: bytes, op: Op) -> Flow[Op]:
         """See `CallContext.fresh`."""
-        raise AssertionError("implemented by guarantees.Floors")
+        raise AssertionError("implemented by guarantees.SessionContexts")
 
 
 class CallContext:
@@ -147,7 +147,7 @@ class CallContext:
 
     def context_cache(self) -> ContextCache:
         """Return the current caller's context cache."""
-        return self.callers.memory() if self.session is None else self.session
+        return self.callers.current_cache() if self.session is None else self.session
 
     def has_switched_ring(self) -> bool:
         """Whether this client has ever switched to a recreated ring."""
@@ -268,7 +268,7 @@ class CallContext:
             self.options,
             until=self.deadline_ms,
             get=get,
-            clock=moment,
+            clock=logical_time,
             partial=partial,
         )
 
@@ -293,8 +293,8 @@ class CallContext:
             self.options,
             until=partial(self.deadline_ms, read.timeout),
             get=get,
-            clock=moment,
-            expected=[] if self.session is None else list(self.session.floors),
+            clock=logical_time,
+            expected=[] if self.session is None else list(self.session.min_versions),
         )
 
 

@@ -18,7 +18,7 @@ from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, WriteOptions
 from dynamo.client.calls.view import Key
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
@@ -158,17 +158,17 @@ class Block:
 
 
 def _element(element: Hashable) -> bytes:
-    held = PLAIN.encode("", element)
+    encoded = PLAIN.encode("", element)
     try:
-        hash(PLAIN.decode("", held))
+        hash(PLAIN.decode("", encoded))
     except TypeError:
         raise WrongType(
             f"{element!r:.40} cannot be in a set: it is not hashable when read back"
         ) from None
-    return held
+    return encoded
 
 
-_SAID = {
+_VERBS = {
     cv.INCREMENT: "increment",
     cv.ADD: "add",
     cv.REMOVE: "discard",
@@ -177,14 +177,14 @@ _SAID = {
 }
 
 
-def said(payload: bytes) -> list[str]:
+def describe_update(payload: bytes) -> list[str]:
     """Describe an update for display: ["langs: add 'py'", "logins: increment 1"]."""
     lines = []
     for path, verb, *rest in msgspec.msgpack.decode(payload)[1]:
         field = ".".join(name for _, name in path)
         what = rest[0] if rest else b""
         shown = repr(PLAIN.decode("", what) if type(what) is bytes else what) if what else ""
-        lines.append(f"{field + ': ' if field else ''}{_SAID[verb]} {shown}".rstrip())
+        lines.append(f"{field + ': ' if field else ''}{_VERBS[verb]} {shown}".rstrip())
     return lines
 
 
@@ -220,16 +220,16 @@ def update(
 def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
     full = calls.full_key(key)
-    memory, began = calls.context_cache(), moment()
+    contexts, began = calls.context_cache(), logical_time()
     stored, context = yield from _read(calls, key, full, calls.deadline_ms(), kind)
-    found = _shown(key, cv.decode(stored))
-    memory.read(full, began, context, calls.clock.now_ms())
-    return found
+    decoded = _shown(key, cv.decode(stored))
+    contexts.read(full, began, context, calls.clock.now_ms())
+    return decoded
 
 
 def _shown(key: Key, state: cv.State) -> Any:
     try:
-        return cv.value(state, lambda held: PLAIN.decode(key, held))
+        return cv.value(state, lambda encoded: PLAIN.decode(key, encoded))
     except TypeError:  # written by a client in another language
         raise CodecError(
             f"the set under {key!r} has an element that is not hashable in Python",
@@ -245,14 +245,14 @@ def _read(
     op = calls.get_op(full, until)
     yield op
     op = yield from calls.fresh(full, op)
-    answer: m.GetOk = answered(op)
+    response: m.GetOk = answered(op)
     payload = packed.encode(packed.empty(kind))
-    for _, payload, *_ in answer.values:
-        found = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
-        if found != kind:
-            what = f"a {cv.NAMES[found]}" if found else "a plain value"
+    for _, payload, *_ in response.values:
+        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        if stored_kind != kind:
+            what = f"a {cv.NAMES[stored_kind]}" if stored_kind else "a plain value"
             raise WrongType(f"{key!r} holds {what}, and not a {cv.NAMES[kind]}", op="get", key=key)
-    return payload, answer.context
+    return payload, response.context
 
 
 class _Removes:
@@ -270,8 +270,8 @@ class _Removes:
         if field[0] != cv.SET:
             return [[path, verb, b"", self._dots(parent.get(field))]]
         elements = parent.open(field)
-        found = self._encodings(elements, *rest)
-        return [[path, verb, held, self._dots(elements.get(held))] for held in found]
+        encodings = self._encodings(elements, *rest)
+        return [[path, verb, encoded, self._dots(elements.get(encoded))] for encoded in encodings]
 
     def _encodings(self, elements: packed.Branch, element: Hashable) -> list[bytes]:
         """The stored elements that equal `element` in Python, where 1 == 1.0 == True.
@@ -283,9 +283,9 @@ class _Removes:
             return [own]
         if elements not in self._indexes:
             index = self._indexes[elements] = {}
-            for held in elements.stored_keys():
+            for encoded in elements.stored_keys():
                 try:
-                    index.setdefault(PLAIN.decode("", held), []).append(held)
+                    index.setdefault(PLAIN.decode("", encoded), []).append(encoded)
                 except TypeError:
                     continue  # unhashable, so written by another program and not equal
         return sorted({own, *self._indexes[elements].get(PLAIN.decode("", own), ())})

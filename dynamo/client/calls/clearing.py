@@ -45,7 +45,7 @@ def delete_all(
                 yield from _pause(calls, next_ms)
                 if rate is not None:
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
-                flows = ((found.full, delete_scanned(calls, found)) for found in group)
+                flows = ((scanned.full, delete_scanned(calls, scanned)) for scanned in group)
                 results = yield from batch(flows, False, calls.options)
                 deleted += sum(results.found.values())
                 if progress is not None:
@@ -72,17 +72,17 @@ def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op], N
 
 def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
     """Delete the scanned versions of a key. Returns False if another write got there first."""
-    full, found = scanned.full, scanned.answer
-    stamp_ms = max((value[m.VALUE_STAMP_MS] for value in found.values), default=0)
+    full, latest = scanned.full, scanned.answer
+    stamp_ms = max((value[m.VALUE_STAMP_MS] for value in latest.values), default=0)
     params = replace(calls.put_params(flags=m.DELETE), stamp_ms=stamp_ms)
     maybe_applied = False
     for _ in range(ATTEMPTS):
         target = Target(full, params, calls.deadline_ms())
-        old = [value in scanned.answer.values for value in found.values]
+        old = [value in scanned.answer.values for value in latest.values]
         if not any(old):
-            return maybe_applied and not found.values
+            return maybe_applied and not latest.values
         if all(old):
-            op = yield from put_if_same(calls, target, b"", found.context, None)
+            op = yield from put_if_same(calls, target, b"", latest.context, None)
         else:  # a new sibling has appeared, which the scan's context does not cover
             op = calls.put_op(full, target.until, params, scanned.answer.context)
             yield op
@@ -93,7 +93,7 @@ def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
         if op.error is None:
             op = calls.get_op(full, calls.deadline_ms())
             yield op
-            found = op.answer or found
+            latest = op.answer or latest
         if op.error is not None and not getattr(op.error, "retryable", False):
             answered(op)
     error = op.error or overtaken(full, maybe_applied)

@@ -22,7 +22,7 @@ from dynamo.client.calls import writing
 from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
-from dynamo.client.calls.overwrite import again, is_last
+from dynamo.client.calls.overwrite import is_last_round, next_round
 from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import (
@@ -57,13 +57,13 @@ class Target(NamedTuple):
 
 def add(calls: CallContext, key: Key, value: Any, options: WriteOptions) -> Flow[bool]:
     """Store a value if the key has none."""
-    payload, memory = calls.coder.encode(key, value), calls.context_cache()
+    payload, contexts = calls.coder.encode(key, value), calls.context_cache()
     target = Target(
         calls.full_key(key), calls.put_params(options), calls.deadline_ms(options.timeout)
     )
-    op = yield from _write_if(calls, target, lambda found: None if found.values else payload)
+    op = yield from _write_if(calls, target, lambda read: None if read.values else payload)
     if op is not None:
-        writing.written(calls, key, op.key, op, answered(op), memory, False)
+        writing.record_write(calls, key, op.key, op, answered(op), contexts, False)
     return op is not None
 
 
@@ -77,7 +77,7 @@ def replace(
 ) -> Flow[Written]:
     """Put or delete if the key is still at the version that `match` identifies."""
     target = Target(calls.full_key(key), params, calls.deadline_ms(timeout))
-    payload, memory = params.payload, calls.context_cache()
+    payload, contexts = params.payload, calls.context_cache()
     verb = "put" if payload else "delete"
     if context is not AUTO:
         raise ConfigurationError("if_match= cannot be combined with context=")
@@ -88,7 +88,7 @@ def replace(
     if isinstance(match, Entry) and calls.full_key(match.key) != target.full:
         raise BadContext(f"if_match is an entry for {match.key!r}, not {key!r}", op=verb, key=key)
     etag = match if isinstance(match, str) else match.etag
-    op = yield from _write_if(calls, target, lambda got: payload if _matches(got, etag) else None)
+    op = yield from _write_if(calls, target, lambda read: payload if _matches(read, etag) else None)
     if op is None:
         raise PreconditionFailed(
             f"{key!r} has been written, been deleted or expired since it was read; "
@@ -97,36 +97,36 @@ def replace(
             key=key,
             hint=OLD_READ if calls.has_switched_ring() else REAPPLY,
         )
-    return writing.written(calls, key, op.key, op, answered(op), memory)
+    return writing.record_write(calls, key, op.key, op, answered(op), contexts)
 
 
-def _matches(found: m.GetOk, etag: str) -> bool:
-    return etag == etag_of(found.context, [stamp_ms / 1000 for stamp_ms, *_ in found.values])
+def _matches(read: m.GetOk, etag: str) -> bool:
+    return etag == etag_of(read.context, [stamp_ms / 1000 for stamp_ms, *_ in read.values])
 
 
 def touch(calls: CallContext, key: Key, options: WriteOptions) -> Flow[bool]:
     """Write the current value again with a new expiry. A single value is not decoded."""
     params = calls.put_params(options, flags=m.NO_TTL if options.ttl is None else 0)
     target = Target(calls.full_key(key), params, calls.deadline_ms(options.timeout))
-    memory = calls.context_cache()
+    contexts = calls.context_cache()
 
-    def current(found: m.GetOk) -> bytes | None:
-        values = found.values
+    def current(read: m.GetOk) -> bytes | None:
+        values = read.values
         if len(values) < 2:
             return next((payload for _, payload, *_ in values), None)
         merge = calls.merge_function()
-        merged = writing.single_value(calls, key, values, found.context, merge, None, False)
+        merged = writing.single_value(calls, key, values, read.context, merge, None, False)
         return bytes(calls.coder.encode(key, merged))
 
     op = yield from _write_if(calls, target, current)
     if op is None:
         return False
     # The caller's next put may replace the new version only if it had seen the previous one.
-    seen, own = memory.get(op.key, calls.clock.now_ms()), own_context(op)
+    seen, own = contexts.get(op.key, calls.clock.now_ms()), own_context(op)
     if seen is not None and seen.context == op.context:
-        memory.put(op.key, own, op.ended_ms, False, len(op.answer.values))
+        contexts.put(op.key, own, op.ended_ms, False, len(op.answer.values))
     else:
-        memory.wrote(op.key, own)
+        contexts.wrote(op.key, own)
     if not params.ttl_ms:
         yield from _check_no_expiry(calls, key, target, own)
     return True
@@ -136,8 +136,8 @@ def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: byte
     """Raise if a coordinator before 0.4.0 ignored NO_TTL. Its response does not show that."""
     op = calls.get_op(target.full, target.until)
     yield op
-    found = op.answer
-    if isinstance(found, m.GetOk) and found.context == written and expiry_of(found.values):
+    read = op.answer
+    if isinstance(read, m.GetOk) and read.context == written and expiry_of(read.values):
         raise ConfigurationError(
             f"{key!r} now has its bucket's default TTL, because nodes before 0.4.0 cannot "
             "remove an expiry in such a bucket",
@@ -163,47 +163,47 @@ def time_left(calls: CallContext, key: Key, options: ReadOptions) -> Flow[float 
 
 def own_context(op: Op) -> bytes:
     """Return a context that covers an acknowledged write, but none of its siblings."""
-    answer: m.PutOk = op.answer
-    return (answer.own or op.context) if answer.values else answer.context
+    response: m.PutOk = op.answer
+    return (response.own or op.context) if response.values else response.context
 
 
 def put_if_same(
-    calls: CallContext, target: Target, payload: bytes, context: bytes, place: QueueTicket | None
+    calls: CallContext, target: Target, payload: bytes, context: bytes, ticket: QueueTicket | None
 ) -> Flow[Op]:
     """Write unless the coordinator holds a version beyond `context`; return the finished put."""
     params = structs.replace(target.params.with_flags(m.IF_SAME), payload=payload)
     op = calls.put_op(target.full, target.until, params, context, m.AUTO)
-    op.place = place
+    op.ticket = ticket
     yield op
     if isinstance(op.answer, m.Conflict) and op.answer.context == context:
         # A 0.1.0 node ignores the context and reports a conflict although nothing has changed.
-        op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
+        op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
         yield op
     return op
 
 
 def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | None]:
     """Return the acknowledged put, or None if `decide` declined and nothing was written."""
-    full, place, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
+    full, ticket, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
     release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
-    release.place = place
+    release.ticket = ticket
     out_of_time = False
     try:
         while True:
             op = calls.get_op(full, target.until)
-            op.place = place
+            op.ticket = ticket
             yield op
-            found: m.GetOk = answered((yield from calls.fresh(full, op)))
-            payload = decide(found)
+            read: m.GetOk = answered((yield from calls.fresh(full, op)))
+            payload = decide(read)
             if payload is None:
                 yield release
                 return None
             if out_of_time:
                 raise overtaken(full, False)
-            op = yield from put_if_same(calls, target, payload, found.context, place)
+            op = yield from put_if_same(calls, target, payload, read.context, ticket)
             if _is_stored(op):
                 return op
-            out_of_time = is_last(op, began_ms)
+            out_of_time = is_last_round(op, began_ms)
     except Exception:
         yield release
         raise

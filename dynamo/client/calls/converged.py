@@ -34,12 +34,12 @@ ROUND_MS = 1_000
 # Even a short timeout gets one full round, including a new client's first request.
 SHORTEST_MS = 250
 # Anti-entropy is triggered this often.
-NUDGE, NUDGE_EVERY_MS = "exchange", 1_000
+SYNC, SYNC_EVERY_MS = "exchange", 1_000
 ROUND_PARTITIONS_MAX = 8  # partitions per round for which one bucket's checksum is computed
 NAMED_MAX = 8
 NO_ROWS = "0" * 16
 
-Answers = dict[str, dict[str, Any]]
+Reports = dict[str, dict[str, Any]]
 Owners = list[tuple[str, ...]]
 Rounds = Generator[list[Op], list[Op], Any]
 
@@ -66,29 +66,29 @@ class Verdict:
         self.owners = owners
         self.open = sorted({*self.open, *changed})
 
-    def judge(self, answers: Answers) -> bool:
+    def judge(self, reports: Reports) -> bool:
         """Process one round of responses. Returns True once everything is equal."""
-        self.silent = [name for name in self.nodes if name not in answers]
+        self.silent = [name for name in self.nodes if name not in reports]
         self.owed = {}
-        for answer in answers.values():
-            for target, count in answer["owed"].items():
+        for report in reports.values():
+            for target, count in report["owed"].items():
                 self.owed[target] = self.owed.get(target, 0) + count
         if self.hints_done:  # W1: found in an earlier round
             self.compared = True
             self.open = [
-                partition for partition in self.open if not self._equal(partition, answers)
+                partition for partition in self.open if not self._equal(partition, reports)
             ]
-        elif not self.silent and not any(answer["hints"] for answer in answers.values()):
+        elif not self.silent and not any(report["hints"] for report in reports.values()):
             self.hints_done = True
         return self.hints_done and not self.open and not self.silent and bool(self.owners)
 
-    def _equal(self, partition: int, answers: Answers) -> bool:
+    def _equal(self, partition: int, reports: Reports) -> bool:
         owners = self.owners[partition]
-        if any(name not in answers for name in owners):
+        if any(name not in reports for name in owners):
             return False
-        if any(partition in answers[name]["unknown"] for name in owners):
+        if any(partition in reports[name]["unknown"] for name in owners):
             return False
-        return len({answers[name]["roots"].get(str(partition), NO_ROWS) for name in owners}) == 1
+        return len({reports[name]["roots"].get(str(partition), NO_ROWS) for name in owners}) == 1
 
     def error(self, seconds: float) -> NotConverged:
         reasons = []
@@ -125,10 +125,10 @@ class Verdict:
             named.append(f"and {len(partition_ids) - NAMED_MAX:,} more")
         return ", ".join(named)
 
-    def judge_bucket(self, partition_ids: list[int], answers: Answers) -> None:
+    def judge_bucket(self, partition_ids: list[int], reports: Reports) -> None:
         """Close the partitions whose replicas agree on the requested bucket."""
         for partition in partition_ids:
-            held = [answers.get(name, {}).get(str(partition)) for name in self.owners[partition]]
+            held = [reports.get(name, {}).get(str(partition)) for name in self.owners[partition]]
             if None not in held and len(set(held)) == 1:
                 self.open.remove(partition)
 
@@ -171,13 +171,13 @@ class Convergence:
             raise first.error
         began_ms = first.started_ms
         verdict = Verdict([name for name, *_ in first.answer.members])
-        pause_ms, nudged_ms = FIRST_PAUSE_MS, began_ms - NUDGE_EVERY_MS
+        pause_ms, synced_ms = FIRST_PAUSE_MS, began_ms - SYNC_EVERY_MS
         while True:
-            if self._now_ms - nudged_ms >= NUDGE_EVERY_MS:
-                nudged_ms = self._now_ms
-                yield from self._nudge(verdict)
-            answers = yield from self._ask(verdict.nodes, "roots")
-            if verdict.judge(answers):
+            if self._now_ms - synced_ms >= SYNC_EVERY_MS:
+                synced_ms = self._now_ms
+                yield from self._trigger_sync(verdict)
+            reports = yield from self._ask(verdict.nodes, "roots")
+            if verdict.judge(reports):
                 return None
             if self._prefix and verdict.compared and not verdict.silent:
                 partition_ids = verdict.open[:ROUND_PARTITIONS_MAX]
@@ -192,9 +192,9 @@ class Convergence:
             yield from self._gather([Op(PAUSE, b"", end_ms)])
             pause_ms = min(LONGEST_PAUSE_MS, pause_ms * 3 // 2)
 
-    def _nudge(self, verdict: Verdict) -> Rounds:
+    def _trigger_sync(self, verdict: Verdict) -> Rounds:
         """Trigger anti-entropy on every node, and refresh the replica lists (W4)."""
-        yield from self._ask(verdict.nodes, NUDGE)
+        yield from self._ask(verdict.nodes, SYNC)
         until_ms = self._round_ms()
         ops = [ring_request(name, until_ms) for name in verdict.nodes]
         ended = yield from self._gather(ops)
@@ -214,7 +214,7 @@ class Convergence:
         ops = [status_request(name, what, until_ms) for name in names]
         ended = yield from self._gather(ops)
         for op in ended:
-            if isinstance(op.error, AccessDenied) and what != NUDGE:
+            if isinstance(op.error, AccessDenied) and what != SYNC:
                 raise op.error
         return {op.pin: report for op in ended if (report := report_of(op)) is not None}
 

@@ -56,13 +56,13 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
     cause = "the nodes with the newer version are unreachable"
     while now_ms + pause_ms < until_ms:
         # A replica that is down may never respond.
-        patience_ms = max(pause_ms, (until_ms - now_ms) // 4, round_trips_ms)
-        op = Op(m.Get, full, min(now_ms + patience_ms, until_ms), params, tries=tries)
+        timeout_ms = max(pause_ms, (until_ms - now_ms) // 4, round_trips_ms)
+        op = Op(m.Get, full, min(now_ms + timeout_ms, until_ms), params, tries=tries)
         yield op
         if op.answer is not None:
             if not lacks(peek(op.answer.context)):
                 return Fresh(op)
-            check = _PurgeCheck(lacks, op, patience_ms, max(check_until_ms, until_ms))
+            check = _PurgeCheck(lacks, op, timeout_ms, max(check_until_ms, until_ms))
             if (yield from check.run(ask_all=params is all_owners)):
                 return Fresh(check.read, purged=True)
             op, cause = check.last, check.obstacle or cause
@@ -84,13 +84,13 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
 class _PurgeCheck:
     """Finds out whether the versions that a read lacks have been purged."""
 
-    def __init__(self, lacks: Lacks, read: Op, patience_ms: int, until_ms: int) -> None:
+    def __init__(self, lacks: Lacks, read: Op, timeout_ms: int, until_ms: int) -> None:
         self.read = read  # the latest read
         self.last = read  # the latest request
         self.obstacle = ""  # why a node cannot be asked, if that is permanent
         self._lacks = lacks
         self._missing = lacks(peek(read.answer.context))
-        self._patience_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._until_ms = until_ms
         self._stored: Versions = {}  # in the rows and hints of the nodes that were asked
         self._purged: Versions = {}
@@ -121,7 +121,7 @@ class _PurgeCheck:
         return not uncovered(self._missing, self._purged)
 
     def _deadline_ms(self) -> int:
-        return min(self.last.ended_ms + self._patience_ms, self._until_ms)
+        return min(self.last.ended_ms + self._timeout_ms, self._until_ms)
 
     def _send(self, op: Op) -> Flow[Any]:
         """Execute a request if there is time left, and return its response or None."""

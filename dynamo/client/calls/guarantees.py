@@ -32,9 +32,9 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import SessionCache
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.causality.context import from_text, to_text
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import ConfigurationError
-from dynamo.client.origin import freed_in_children
+from dynamo.client.origin import reset_on_fork
 from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -63,10 +63,10 @@ class Session:
     def __init__(self, keys_max: int = KEYS_MAX) -> None:
         if type(keys_max) is not int or keys_max < 1:
             raise ConfigurationError(f"keys_max must be a whole number above 0, not {keys_max!r}")
-        self.memory = Floors(keys_max)
+        self.memory = SessionContexts(keys_max)
 
     def __repr__(self) -> str:
-        return f"<Session of {len(self.memory.floors)} keys>"
+        return f"<Session of {len(self.memory.min_versions)} keys>"
 
     def __reduce__(self) -> Any:
         return Session.from_token, (self.to_token(), self.memory._limit)
@@ -87,15 +87,15 @@ class Session:
         return session
 
 
-class Floors(SessionCache):
+class SessionContexts(SessionCache):
     """A session's contexts, and for each key the minimum version that a read must return."""
 
-    __slots__ = ("binding", "floors")
+    __slots__ = ("binding", "min_versions")
 
     def __init__(self, limit: int) -> None:
-        super().__init__(limit, freed_in_children(threading.RLock()))
+        super().__init__(limit, reset_on_fork(threading.RLock()))
         self.binding = Binding("Session")
-        self.floors: dict[bytes, Versions] = {}  # least recently raised first
+        self.min_versions: dict[bytes, Versions] = {}  # least recently raised first
 
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
@@ -122,19 +122,19 @@ class Floors(SessionCache):
 
     def _raise(self, key: bytes, versions: Versions) -> None:
         with self._lock:
-            floor = self.floors.pop(key, {})
-            raised = self.floors[key] = both(floor, versions)
+            minimum = self.min_versions.pop(key, {})
+            raised = self.min_versions[key] = both(minimum, versions)
             # A key that is written between purges and never read may get a new actor each time.
-            absent = [actor for actor in floor if actor not in versions]
-            surplus = min(len(absent) - ABSENT_ACTORS_MAX, len(raised) - len(floor))
+            absent = [actor for actor in minimum if actor not in versions]
+            surplus = min(len(absent) - ABSENT_ACTORS_MAX, len(raised) - len(minimum))
             for actor in absent[: max(surplus, 0)]:
                 del raised[actor]
-            while len(self.floors) > self._limit:
-                self.floors.pop(next(iter(self.floors)), None)
+            while len(self.min_versions) > self._limit:
+                self.min_versions.pop(next(iter(self.min_versions)), None)
 
     def lacks(self, key: bytes, versions: Versions) -> Versions:
         """Return what this session has seen and `versions` does not cover."""
-        return uncovered(self.floors.get(key, {}), versions)
+        return uncovered(self.min_versions.get(key, {}), versions)
 
     def fresh(self, full: bytes, op: Op) -> Flow[Op]:
         """See `caught_up`."""
@@ -143,17 +143,17 @@ class Floors(SessionCache):
     def forget(self, key: bytes) -> None:
         """Drop a key whose versions have been purged from every node."""
         with self._lock:
-            self.floors.pop(key, None)
+            self.min_versions.pop(key, None)
             self._drop(key)
 
     def held(self) -> _Held:
         """Export the state for a token. A key that was only written gets an empty context."""
         held: _Held = []
-        for key, floor in list(self.floors.items()):
+        for key, minimum in list(self.min_versions.items()):
             seen = self.get(key)
             context = seen.context if seen is not None and seen.is_read else b""
             known = peek(context)
-            beyond = {actor: n for actor, n in floor.items() if known.get(actor, 0) < n}
+            beyond = {actor: n for actor, n in minimum.items() if known.get(actor, 0) < n}
             held.append((key, context, beyond))
         rings = list(self.binding.tags.items())
         return held + [(RING_PREFIX + tag + name.encode(), b"", {}) for name, tag in rings]
@@ -166,18 +166,18 @@ class Floors(SessionCache):
                 self.binding.tags[ring[TAG_BYTES:].decode(errors="replace")] = ring[:TAG_BYTES]
                 continue
             if context:
-                self.read(key, moment(), context)
+                self.read(key, logical_time(), context)
             self._raise(key, beyond)
 
 
-def caught_up(floors: Floors, full: bytes, op: Op) -> Flow[Op]:
+def caught_up(session: SessionContexts, full: bytes, op: Op) -> Flow[Op]:
     """Return the finished get `op` if it is recent enough for the session, or else retry it.
 
     Raises StaleRead.
     """
     if op.answer is None:
         return op
-    op, purged = yield from at_least(partial(floors.lacks, full), op, "session")
+    op, purged = yield from at_least(partial(session.lacks, full), op, "session")
     if purged:
-        floors.forget(full)
+        session.forget(full)
     return op

@@ -43,9 +43,9 @@ def report_of(op: Op) -> dict[str, Any] | None:
     return report
 
 
-def majority_state(name: str, answers: dict[str, dict[str, Any]]) -> str:
+def majority_state(name: str, reports: dict[str, dict[str, Any]]) -> str:
     """Return the state (up, suspect or down) that most status reports give the node."""
-    votes = Counter(answer["peers"][name] for answer in answers.values() if name in answer["peers"])
+    votes = Counter(report["peers"][name] for report in reports.values() if name in report["peers"])
     if not votes:
-        return "up" if name in answers else "down"
+        return "up" if name in reports else "down"
     return max(("up", "suspect", "down"), key=lambda state: votes[state])

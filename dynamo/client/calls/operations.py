@@ -26,8 +26,8 @@ from dynamo.client.calls.batch import (
     Key,
     Progress,
     batch,
+    deferred,
     failing,
-    later,
 )
 from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
@@ -35,7 +35,7 @@ from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.calls.trace import summary
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError, KeyMissing, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds, bucket_prefix
@@ -57,21 +57,21 @@ def get(
     """Read a key's value, merging its siblings."""
     full = calls.full_key(key)
     until = calls.deadline_ms(options.timeout)
-    memory, began = calls.context_cache(), moment()
+    contexts, began = calls.context_cache(), logical_time()
     op = calls.get_op(full, until, options)
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(full, op)
-    answer: m.GetOk = answered(op)
-    context, values = answer.context, answer.values
-    if not memory.tells:
-        calls.callers.common.tell(full, context, len(values))
+    response: m.GetOk = answered(op)
+    context, values = response.context, response.values
+    if not contexts.updates_shared:
+        calls.callers.shared.record_context(full, context, len(values))
     if len(values) < 2:
         value = calls.coder.decode(key, values[0][m.VALUE_PAYLOAD]) if values else default
-        memory.read(full, began, context, op.ended_ms)
+        contexts.read(full, began, context, op.ended_ms)
         return value
     siblings = calls.decode_all(key, values)
-    memory.read(full, began, context, op.ended_ms, len(values))
+    contexts.read(full, began, context, op.ended_ms, len(values))
     chosen = calls.merge_function(merge)
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
@@ -94,11 +94,11 @@ def _write_back(
 ) -> Flow[None]:
     """Replace siblings with their merged value. A failure does not fail the read."""
     params = calls.put_params(payload=calls.coder.encode(key, merged))
-    memory = calls.context_cache()
-    op = calls.put_op(full, until, writing.keeping(params, expiry), context)
+    contexts = calls.context_cache()
+    op = calls.put_op(full, until, writing.with_expiry(params, expiry), context)
     yield op
     if op.answer is not None:
-        writing.written(calls, key, full, op, answered(op), memory)
+        writing.record_write(calls, key, full, op, answered(op), contexts)
 
 
 def get_item(calls: CallContext, key: Key) -> Flow[Any]:
@@ -125,7 +125,7 @@ def read(calls: CallContext, key: Key, options: ReadOptions = DEFAULT_READ) -> F
 
 
 def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
-    began = moment()
+    began = logical_time()
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(op.key, op)
@@ -134,19 +134,19 @@ def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
 
 def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
     """Build the entry for a finished get, and record that the caller has read the key."""
-    answer: m.GetOk = answered(op)
-    full, context, values = op.key, answer.context, answer.values
+    response: m.GetOk = answered(op)
+    full, context, values = op.key, response.context, response.values
     siblings = calls.decode_all(key, values)
-    memory = calls.context_cache()
-    if not memory.tells:
-        calls.callers.common.tell(full, context, len(values))
-    memory.read(full, began, context, op.ended_ms, len(values))
+    contexts = calls.context_cache()
+    if not contexts.updates_shared:
+        calls.callers.shared.record_context(full, context, len(values))
+    contexts.read(full, began, context, op.ended_ms, len(values))
     return Entry(
         key,
         siblings,
         [value[m.VALUE_STAMP_MS] / 1000 for value in values],
         Context(context),
-        summary(op, answer.acked),
+        summary(op, response.acked),
         lambda: writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False),
         expiry_of(op.answer.values),
         None if full[0] else shown_group(full),
@@ -205,7 +205,7 @@ def put_keeping_expiry(
     params = calls.put_params(options, calls.coder.encode(key, value))
     op = calls.get_op(full, until)
     yield op
-    params = writing.keeping(params, Expiry.of(answered(op).values))
+    params = writing.with_expiry(params, Expiry.of(answered(op).values))
     if etag is not None:
         return (yield from conditional.replace(calls, key, etag, context, params, None))
     return (yield from writing.put(calls, key, full, value, context, params, until))
@@ -286,7 +286,7 @@ def delete_many(
     if isinstance(keys, str | bytes):
         raise WrongType("delete_many takes an iterable of keys; for one key, use delete")
     unique = dict.fromkeys(keys)
-    flows = ((key, later(partial(delete, calls, key, AUTO, options))) for key in unique)
+    flows = ((key, deferred(partial(delete, calls, key, AUTO, options))) for key in unique)
     return _batch(calls, flows, raise_on_error, progress)
 
 

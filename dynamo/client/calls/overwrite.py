@@ -39,7 +39,7 @@ Absorb = Callable[[list[Any], bytes, bool], bytes | None]
 LAST_SHARE = 4  # the last quarter of the timeout is reserved for finishing the call
 
 
-def is_last(op: Op, began_ms: int) -> bool:
+def is_last_round(op: Op, began_ms: int) -> bool:
     """Whether the round after `op` must be the last of a call that started at `began_ms`.
 
     On a high-latency link, enough time must remain for two rounds.
@@ -53,16 +53,16 @@ def is_last(op: Op, began_ms: int) -> bool:
 def overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     """Execute a put in mode AUTO, and return its last operation."""
     yield op
-    return (yield from further(op, absorb))
+    return (yield from continue_overwrite(op, absorb))
 
 
-def further(op: Op, absorb: Absorb) -> Flow[Op]:
+def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     """Like `overwrite`, for a put whose first round has finished."""
     flags, merged, began_ms = op.flags, False, op.started_ms
     while op.answer is not None and isinstance(op.answer, m.Conflict):
         context, values = op.answer.context, siblings_of(op.answer)
         is_known = context == op.context
-        mode = m.CAUSAL if is_known or is_last(op, began_ms) else m.AUTO
+        mode = m.CAUSAL if is_known or is_last_round(op, began_ms) else m.AUTO
         payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
             payload = absorb(values, context, op.maybe_applied)
@@ -71,21 +71,21 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
                 payload = op.params.payload  # replace them like a single value
         if payload is None:
             # Only nodes that support UNREAD can tell which of a row's values this may replace.
-            op = again(op, context, mode, flags | m.UNREAD)
+            op = next_round(op, context, mode, flags | m.UNREAD)
             if mode == m.CAUSAL:
                 op.context = b""
                 op.mode = m.BLIND if is_known else m.CAUSAL
         elif merged:
             flags &= ~m.PLAIN
-            op = anew(op, context, mode, payload)
+            op = next_round_with_value(op, context, mode, payload)
         else:
             is_late = mode == m.CAUSAL and not is_known and not flags & m.DELETE
-            op = again(op, context, mode, flags | (m.UNREAD if is_late else 0))
+            op = next_round(op, context, mode, flags | (m.UNREAD if is_late else 0))
         yield op
     return op
 
 
-def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
+def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
     """Build the next round of the same put."""
     following = _next(op, context, mode, replace(op.params, flags=flags))
     following.put_id = op.put_id
@@ -94,7 +94,7 @@ def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
     return following
 
 
-def anew(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
+def next_round_with_value(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
     """Build the next round with a different value, and therefore a new put id."""
     flags = op.flags & ~(m.UNREAD | m.PLAIN)
     return _next(op, context, mode, replace(op.params, flags=flags, payload=payload))
@@ -102,6 +102,6 @@ def anew(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
 
 def _next(op: Op, context: bytes, mode: int, params: PutParams) -> Op:
     following = Op(m.Put, op.key, op.deadline_ms, params, mode, context, op.tries)
-    following.place = op.place
+    following.ticket = op.ticket
     following.uncertain = op.maybe_applied
     return following

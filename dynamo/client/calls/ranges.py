@@ -108,7 +108,7 @@ class RangeWalk:
         clock: Callable[[], int],
         expected: Iterable[bytes] = (),
     ) -> None:
-        """`head` is the group prefix, `level` the wire value of r, `clock` a `moment` source.
+        """`head` is the group prefix, `level` the wire value of r, `clock` is `logical_time`.
 
         `until` returns a request's deadline, and `get` reads a full key. The full keys in
         `expected` are read even if no replica lists them, for a session's read-your-writes.
@@ -193,10 +193,10 @@ class RangeWalk:
             if error is not None:
                 raise error
             self._keys.popleft()
-            found = Found(self._head + key, results.found[key], began)
-            if not found.answer.values:
+            scanned = Found(self._head + key, results.found[key], began)
+            if not scanned.answer.values:
                 self._absent += 1
                 continue
-            self._ready.append(found)
+            self._ready.append(scanned)
             if self._left is not None:
                 self._left -= 1

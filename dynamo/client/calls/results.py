@@ -8,11 +8,11 @@ from typing import Any, Generic, TypeVar
 
 from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
-from dynamo.client.errors import BatchError, ConflictError, Here, portable
+from dynamo.client.errors import BatchError, ConflictError, LocalFunction, portable
 from dynamo.client.traces import Trace
 
 T = TypeVar("T")
-Tell = Callable[[], None]
+LogFailures = Callable[[], None]
 
 
 def etag_of(context: bytes, stamps: list[float]) -> str:
@@ -108,7 +108,7 @@ class Entry(Generic[T]):
         )
 
     def __reduce__(self) -> Any:
-        conflict = None if self._conflict is None else Here(self._conflict)
+        conflict = None if self._conflict is None else LocalFunction(self._conflict)
         siblings = Identical(self.siblings) if self._identical else self.siblings
         parts = self.key, siblings, self.stamps, self.context, self.trace, conflict
         return type(self), (*parts, self.expires_at, self.group)
@@ -146,26 +146,26 @@ class Written:
         return f"<Written by {', '.join(self.acked_by)}{beside}>"
 
 
-class _Unseen:
+class _UncheckedFailures:
     """Logs a batch's failures if its results are discarded without being inspected.
 
     Only results with failures get this finalizer, because Python ignores Ctrl-C inside one.
     """
 
-    __slots__ = ("tell",)
+    __slots__ = ("log",)
 
-    def __init__(self, tell: Tell) -> None:
-        self.tell: Tell | None = tell
+    def __init__(self, log: LogFailures) -> None:
+        self.log: LogFailures | None = log
 
-    def seen(self) -> Tell | None:
+    def mark_checked(self) -> LogFailures | None:
         """Disable the log message, and return its callback for use by a copy."""
-        tell, self.tell = self.tell, None
-        return tell
+        log, self.log = self.log, None
+        return log
 
     def __del__(self) -> None:
-        if self.tell is not None:
+        if self.log is not None:
             with suppress(Exception):  # modules may already be torn down at exit
-                self.tell()
+                self.log()
 
 
 class Results:
@@ -175,18 +175,18 @@ class Results:
     keys without a value. `failed` maps keys to exceptions.
     """
 
-    __slots__ = ("_failed", "_unseen", "found", "missing")
+    __slots__ = ("_failed", "_unchecked", "found", "missing")
 
     def __init__(self) -> None:
         self.found: dict[Any, Any] = {}
         self.missing: list[Any] = []
         self._failed: dict[Any, Exception] = {}
-        self._unseen: _Unseen | None = None
+        self._unchecked: _UncheckedFailures | None = None
 
     @property
     def failed(self) -> dict[Any, Exception]:
-        if self._unseen is not None:
-            self._unseen.seen()
+        if self._unchecked is not None:
+            self._unchecked.mark_checked()
         return self._failed
 
     @failed.setter
@@ -203,7 +203,7 @@ class Results:
         first = next(iter(self._failed.values()))
         return f"{len(self._failed):,} of {total:,} keys failed, the first with: {first}"
 
-    def _handed_out(self, unseen: Callable[[str], Tell]) -> Results:
+    def _for_caller(self, logger: Callable[[str], LogFailures]) -> Results:
         """Return the results for the caller, set up to log failures that are never inspected.
 
         This is a new object because the errors' tracebacks keep the original alive.
@@ -211,16 +211,16 @@ class Results:
         if not self._failed:
             return self
         parts = self.found, self.missing, self._failed
-        return _results(type(self), *parts, unseen(self._summary()))
+        return _results(type(self), *parts, logger(self._summary()))
 
     def __reduce__(self) -> Any:
         # The copy takes over the logging.
-        unseen = None if self._unseen is None else self._unseen.seen()
-        return _results, (type(self), self.found, self.missing, portable(self._failed), unseen)
+        logger = None if self._unchecked is None else self._unchecked.mark_checked()
+        return _results, (type(self), self.found, self.missing, portable(self._failed), logger)
 
     def __copy__(self) -> Results:
-        unseen = None if self._unseen is None else self._unseen.seen()
-        return _results(type(self), self.found, self.missing, self._failed, unseen)
+        logger = None if self._unchecked is None else self._unchecked.mark_checked()
+        return _results(type(self), self.found, self.missing, self._failed, logger)
 
     def __repr__(self) -> str:
         return (
@@ -231,13 +231,13 @@ class Results:
 
 def _results(
     kind: type[Results],
-    found: dict[Any, Any],
+    values: dict[Any, Any],
     missing: list[Any],
     failed: dict[Any, Exception],
-    unseen: Tell | None,
+    logger: LogFailures | None,
 ) -> Results:
     results = kind()
-    results.found, results.missing, results.failed = found, missing, failed
-    if unseen is not None:
-        results._unseen = _Unseen(unseen)
+    results.found, results.missing, results.failed = values, missing, failed
+    if logger is not None:
+        results._unchecked = _UncheckedFailures(logger)
     return results

@@ -78,7 +78,7 @@ Fetch = Generator[list[Op], list[Op], None]
 
 
 class Found(NamedTuple):
-    """A key with a value. `op` is the read that found it. For `began`, see `Memory`."""
+    """A key with a value. `op` is the read that found it. For `began`, see `ContextCache.read`."""
 
     full: bytes
     op: Op
@@ -87,9 +87,9 @@ class Found(NamedTuple):
     @property
     def answer(self) -> m.GetOk:
         """The response to the read."""
-        answer: m.GetOk | None = self.op.answer
-        assert answer is not None, "only reads that were answered are kept"
-        return answer
+        response: m.GetOk | None = self.op.answer
+        assert response is not None, "only reads that were answered are kept"
+        return response
 
 
 class _Listing(NamedTuple):
@@ -118,7 +118,7 @@ class Walk:
         clock: Callable[[], int],
         partial: bool = False,
     ) -> None:
-        """`match` is the full-key prefix, `level` the wire value of r, `clock` a `moment` source.
+        """`match` is the full-key prefix, `level` the wire value of r, `clock` is `logical_time`.
 
         `until` converts a timeout in seconds (None for the default) to a deadline. `get` builds a
         read at r or at a given count. `partial` allows skipping unreachable replicas.
@@ -156,10 +156,10 @@ class Walk:
         """Return the next key, or None if `fetch` must run first."""
         if not self._ready:
             return None
-        found = self._ready.popleft()
-        skey = rings.storage_key(found.full, self.partitions)
+        scanned = self._ready.popleft()
+        skey = rings.storage_key(scanned.full, self.partitions)
         self._taken = (partition_of_storage_key(skey), skey)
-        return found
+        return scanned
 
     @property
     def partitions(self) -> int:
@@ -248,21 +248,21 @@ class Walk:
 
     def _list(self) -> Fetch:
         """List the next range, contacting skipped replicas too if necessary."""
-        spots = self._spots()
+        spots = self._next_positions()
         results: Results = yield from batch(self._ask(spots), False, self._options)
-        heard = self._heard(results)
+        heard = self._listings_of(results)
         if not self._absorb(spots, heard):
             # A replica is missing. The first request had a short timeout; retry with the full one.
             spot = spots[0]
             silent = [name for name in self._asked(spot[0]) if (spot[0], name) not in heard]
             again = [((spot[0], name), self._pages(name, spot, True)) for name in silent]
             results = yield from batch(again, False, self._options)
-            heard.update(self._heard(results))
+            heard.update(self._listings_of(results))
             if not self._absorb(spots[:1], heard):
                 error = self._unavailable(spot[0], heard, self._needed(spot[0]))
-                if (yield from self._moves(spot[0], heard)):
+                if (yield from self._is_moving(spot[0], heard)):
                     return
-                if not self._go_without(spot[0], heard) or not self._absorb(spots[:1], heard):
+                if not self._skip_replicas(spot[0], heard) or not self._absorb(spots[:1], heard):
                     self._ring = None  # the replicas may differ when the scan resumes
                     raise error
         self._grow()
@@ -270,7 +270,7 @@ class Walk:
     def _asked(self, partition: int) -> list[str]:
         return [name for name in self._owners(partition) if name not in self._gone]
 
-    def _go_without(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _skip_replicas(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
         """In a partial scan, give up on the replicas that cannot list this partition.
 
         The ring has just been refreshed, so at least one node is reachable.
@@ -278,14 +278,14 @@ class Walk:
         if not self._partial:
             return False
         for name in self._owners(partition):
-            made = heard.get((partition, name))
-            if made is None:
+            listings = heard.get((partition, name))
+            if listings is None:
                 self._gone.add(name)
-            if made is None or not made.stamp:
+            if listings is None or not listings.stamp:
                 self.missing.add(name)
         return True
 
-    def _moves(
+    def _is_moving(
         self, partition: int, heard: dict[tuple[int, str], _Listing]
     ) -> Generator[list[Op], list[Op], bool]:
         """Whether the partition is being rebalanced, so that a retry may succeed."""
@@ -295,11 +295,13 @@ class Walk:
         before = self._owners(partition)
         yield from self._learn()
         stamps = {
-            made.stamp for (other, _), made in heard.items() if other == partition and made.stamp
+            listings.stamp
+            for (other, _), listings in heard.items()
+            if other == partition and listings.stamp
         }
         return len(stamps) > 1 or self._owners(partition) != before
 
-    def _spots(self) -> list[Position]:
+    def _next_positions(self) -> list[Position]:
         """Return where to list next: at the front, and in a few partitions after it."""
         partition = self._front[0]
         beyond = range(partition + 1, min(partition + self._window, self._partitions))
@@ -312,13 +314,13 @@ class Walk:
                 if not self._left_out.get(name):
                     yield (spot[0], name), self._pages(name, spot, False)
 
-    def _pages(self, name: str, spot: Position, patient: bool) -> Flow[_Listing]:
+    def _pages(self, name: str, spot: Position, full_timeout: bool) -> Flow[_Listing]:
         """List `pace` rows from one replica, page by page."""
         partition, start = spot
         keys: list[bytes] = []
         upto, stamp, rows = start, -1, self._pace
         while rows > 0:
-            op = self._page_op(name, partition, upto, min(rows, PAGE_ROWS), patient)
+            op = self._page_op(name, partition, upto, min(rows, PAGE_ROWS), full_timeout)
             yield op
             if op.answer is None:
                 self._left_out[name] = LEFT_OUT
@@ -342,17 +344,19 @@ class Walk:
                 break
         return _Listing(keys, upto, max(stamp, 0))
 
-    def _page_op(self, name: str, partition: int, start: bytes, rows: int, patient: bool) -> Op:
+    def _page_op(
+        self, name: str, partition: int, start: bytes, rows: int, full_timeout: bool
+    ) -> Op:
         assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
-        until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
+        until_ms = self._until(None if full_timeout else self._options.timeout_ms / 4_000)
         via = self._options.via  # if set, that node relays the request
         replica = name if via else ""
         params = ScanParams(partition, self._ring.version, 0, self.match, start, rows, replica, 1)
         return Op(m.Scan, b"", until_ms, params, tries=TRIES, pin=via or name)
 
     def _checked(self, keys: list[Any], partition: int) -> list[bytes]:
-        found = []
+        storage_keys = []
         for key in keys:
             skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
             if (
@@ -361,10 +365,10 @@ class Walk:
                 or not groups.matches(key, self.match)
             ):
                 raise Malformed(f"a replica of partition {partition} listed a key outside the scan")
-            found.append(skey)
-        return found
+            storage_keys.append(skey)
+        return storage_keys
 
-    def _heard(self, results: Results) -> dict[tuple[int, str], _Listing]:
+    def _listings_of(self, results: Results) -> dict[tuple[int, str], _Listing]:
         """Extract the listings from the results of a batch."""
         for error in results.failed.values():
             if isinstance(error, _CannotRelay):
@@ -372,18 +376,20 @@ class Walk:
             # A single node may not have received a new access key yet.
             if isinstance(error, AccessDenied) and not results.found:
                 raise error
-        return {where: made for where, made in results.found.items() if type(where) is tuple}
+        return {
+            where: listings for where, listings in results.found.items() if type(where) is tuple
+        }
 
     def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:
         """Advance as far as enough replicas have listed. Returns False if there is no progress."""
         before, through = self._front, 0
         for partition, _ in spots:
-            lists = [made for (other, _), made in heard.items() if other == partition]
+            lists = [listings for (other, _), listings in heard.items() if other == partition]
             if not self._enough(partition, lists) and not self._are_left(partition, heard):
                 break
             # Stop at the slowest replica's position, since it has not listed anything beyond.
-            end = min((made.upto for made in lists if made.upto), default=b"")
-            named = {skey for made in lists for skey in made.keys if not end or skey <= end}
+            end = min((listings.upto for listings in lists if listings.upto), default=b"")
+            named = {skey for listings in lists for skey in listings.keys if not end or skey <= end}
             self._keys.extend(sorted(named))
             following = self._partitions if groups.is_grouped(self.match) else partition + 1
             self._front = (partition, end) if end else (following, b"")
@@ -395,7 +401,7 @@ class Walk:
 
     def _enough(self, partition: int, lists: list[_Listing]) -> bool:
         """Whether enough listings with the same ownership record cover a partition."""
-        counted = Counter(made.stamp for made in lists if made.stamp)
+        counted = Counter(listings.stamp for listings in lists if listings.stamp)
         return any(
             count >= self._needed(partition, stamp & 255) for stamp, count in counted.items()
         )
@@ -404,9 +410,11 @@ class Walk:
         """Whether these are all the listings available, and a partial scan accepts them."""
         if not self.missing:
             return False
-        made = {name: heard.get((partition, name)) for name in self._owners(partition)}
-        few = sum(found is not None for found in made.values())
-        known = all(name in self.missing or (x is not None and x.stamp) for name, x in made.items())
+        listings = {name: heard.get((partition, name)) for name in self._owners(partition)}
+        few = sum(listing is not None for listing in listings.values())
+        known = all(
+            name in self.missing or (x is not None and x.stamp) for name, x in listings.items()
+        )
         if not known:
             return False
         self.lost += not few
@@ -421,22 +429,22 @@ class Walk:
     def _unavailable(
         self, partition: int, heard: dict[tuple[int, str], _Listing], needed: int
     ) -> ScanUnavailable:
-        said, counted = [], 0
+        reasons, counted = [], 0
         for name in self._owners(partition):
-            made = heard.get((partition, name))
-            counted += made is not None and made.stamp > 0
-            state = "no response" if made is None else "ok" if made.stamp else "not synced"
-            said.append(f"{name} {state}")
+            listings = heard.get((partition, name))
+            counted += listings is not None and listings.stamp > 0
+            state = "no response" if listings is None else "ok" if listings.stamp else "not synced"
+            reasons.append(f"{name} {state}")
         return ScanUnavailable(
             f"the scan stopped at partition {partition} of {self._partitions}: {needed} replicas "
-            f"must list their keys, but {counted} did ({'; '.join(said)})",
+            f"must list their keys, but {counted} did ({'; '.join(reasons)})",
             hint="Resume with after=error.cursor when the replicas are available",
             arc=partition,
             cursor=self.cursor,
             op="scan",
             required=needed,
             received=counted,
-            asked=len(said),
+            asked=len(reasons),
             alive=counted,
         )
 
@@ -449,12 +457,12 @@ class Walk:
         # Remove keys only once they are read, because the caller may be interrupted and resume.
         skeys = list(islice(self._keys, count))
         ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
-        spots = self._spots() if ahead else []
+        spots = self._next_positions() if ahead else []
         began = self._clock()
         reads = ((skey, self._get_one(skey)) for skey in skeys)
         results: Results = yield from batch(chain(self._ask(spots), reads), False, self._options)
         if ahead:
-            self._absorb(spots, self._heard(results))
+            self._absorb(spots, self._listings_of(results))
         self._grow()
         size = 0
         for skey in skeys:
@@ -465,10 +473,10 @@ class Walk:
                 return
             self._keys.popleft()
             self._read_upto = (partition_of_storage_key(skey), skey)
-            found = Found(skey_key(skey), results.found[skey], began)
-            if found.answer.values:
-                self._ready.append(found)
-                size += sum(len(value[m.VALUE_PAYLOAD]) for value in found.answer.values)
+            scanned = Found(skey_key(skey), results.found[skey], began)
+            if scanned.answer.values:
+                self._ready.append(scanned)
+                size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.answer.values)
         self._value_bytes = max(size // count, 1)
 
     def _get_one(self, skey: bytes) -> Flow[Op]:

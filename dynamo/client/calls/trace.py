@@ -30,24 +30,24 @@ def summary(op: Op, answered: list[str]) -> Trace:
 
 def explained(flow: Flow[R]) -> Flow[R]:
     """Run a flow, and attach the trace to its result or exception."""
-    tale = _Tale()
+    builder = _TraceBuilder()
     try:
         op = next(flow)
         while True:
-            tale.begin(op)
+            builder.begin(op)
             yield op
-            tale.end(op)
+            builder.end(op)
             op = flow.send(op)
     except StopIteration as stop:
         result: Any = stop.value
-        result.trace = tale.trace()
+        result.trace = builder.trace()
         return cast(R, result)
     except DynamoError as error:
-        error.trace = tale.trace()
+        error.trace = builder.trace()
         raise
 
 
-class _Tale:
+class _TraceBuilder:
     """The operations of one call and their logged steps."""
 
     def __init__(self) -> None:

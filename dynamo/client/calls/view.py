@@ -15,7 +15,7 @@ from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import KeyInvalid, KeyTooLong, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, bucket_name, bucket_prefix, for_view
-from dynamo.client.protocol.binding import BoundCore
+from dynamo.client.protocol.binding import BoundDriver
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base.sort_keys import SortKey
 
@@ -32,11 +32,11 @@ class View(Generic[T]):
     __slots__ = ("_calls", "_core", "name")
 
     def __init__(
-        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
+        self, driver: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
-        self._core = core
-        core.callers.common.archive.set_budget(options.max_context_bytes)
-        self._calls = CallContext(core, core.clock, options, coder, merge, bucket_prefix(name))
+        self._core = driver
+        driver.callers.shared.archive.set_budget(options.max_context_bytes)
+        self._calls = CallContext(driver, driver.clock, options, coder, merge, bucket_prefix(name))
         self.name = name
 
     def __repr__(self) -> str:
@@ -51,7 +51,7 @@ class View(Generic[T]):
         error name), `latency` by kind, counters such as retries, and the client's view of the
         `nodes`. docs/client.md lists every name. `dynamo.Collector` exports them to Prometheus.
         """
-        metrics: dict[str, Any] = self._core.figures.metrics(self._core.engine)
+        metrics: dict[str, Any] = self._core.metrics.snapshot(self._core.engine)
         return metrics
 
     def _with_options(self, options: Mapping[str, Any]) -> Any:
@@ -65,13 +65,13 @@ class View(Generic[T]):
         view = self._derived()
         view._join(session)
         if session.memory.archive is None:
-            session.memory.archive = self._core.callers.common.archive
+            session.memory.archive = self._core.callers.shared.archive
         return view
 
     def _join(self, session: Session) -> None:
         """Make all calls of this view part of a session."""
         self._calls.session = session.memory
-        self._core = self._calls.driver = BoundCore(self._core, session.memory.binding)
+        self._core = self._calls.driver = BoundDriver(self._core, session.memory.binding)
 
     def _derived(
         self,

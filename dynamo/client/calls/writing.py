@@ -22,10 +22,10 @@ from dynamo.client import merge as merges
 from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteOptions
-from dynamo.client.calls.overwrite import again, further, is_last
+from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.context_cache import ContextCache, moment
+from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds
@@ -36,7 +36,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 
 Key = SortKey
-CHANGEABLE = (list, dict, set)
+MUTABLE = (list, dict, set)
 
 # Takes a response's values and context. Returns the payload and flags that replace the values, or
 # None to leave them unchanged.
@@ -53,44 +53,46 @@ def put(
     until: int,
 ) -> Flow[Written]:
     """One put or delete."""
-    memory, common = calls.context_cache(), calls.callers.common
+    contexts, shared = calls.context_cache(), calls.callers.shared
     if context is AUTO:
-        seen = memory.get(full, calls.clock.now_ms())
+        seen = contexts.get(full, calls.clock.now_ms())
         if seen is None or not seen.is_read:
-            is_forgotten = memory.has_forgotten(full)
+            is_forgotten = contexts.has_forgotten(full)
             # After a forgotten read, only the caller's own last write is safe to replace silently.
-            raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
+            token = (seen.context if seen else b"") if is_forgotten else shared.last_context(full)
             params = params if is_forgotten else _plain(params)
-            op = calls.put_op(full, until, params, raw, m.AUTO)
-            op.place = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
+            op = calls.put_op(full, until, params, token, m.AUTO)
+            op.ticket = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
             if type(op.answer) is m.Conflict:
                 if is_forgotten:
                     _report_forgotten(calls, key, op)
-                op = yield from _over(calls, key, value, op)
-            return written(calls, key, full, op, _settled(calls, op, memory), memory, False)
-        mode, raw = m.CAUSAL, seen.context
+                op = yield from _overwrite_unread(calls, key, value, op)
+            return record_write(
+                calls, key, full, op, _put_response(calls, op, contexts), contexts, False
+            )
+        mode, token = m.CAUSAL, seen.context
     elif context is None:
-        mode, raw = m.BLIND, b""
-        seen = memory.get(full, calls.clock.now_ms())
-        if (seen is None or not seen.is_read) and not memory.has_forgotten(full):
+        mode, token = m.BLIND, b""
+        seen = contexts.get(full, calls.clock.now_ms())
+        if (seen is None or not seen.is_read) and not contexts.has_forgotten(full):
             params = _plain(params)
     elif isinstance(context, Context):
-        mode, raw = m.CAUSAL, bytes(context)
+        mode, token = m.CAUSAL, bytes(context)
     else:
         raise WrongType(
             f"context must be a Context, None or dynamo.AUTO, not {type(context).__name__}"
         )
-    op = calls.put_op(full, until, params, raw, mode)
+    op = calls.put_op(full, until, params, token, mode)
     yield op
-    answer = _settled(calls, op, memory)
-    siblings = answer.values
-    if siblings and mode != m.BLIND and common.are_own(full, memory, params.payload, siblings):
-        over = calls.put_op(full, op.deadline_ms, params, answer.context)
-        yield over
-        if over.answer is not None:  # otherwise they remain siblings
-            op, answer = over, answered(over)
-    return written(calls, key, full, op, answer, memory, mode != m.BLIND)
+    response = _put_response(calls, op, contexts)
+    siblings = response.values
+    if siblings and mode != m.BLIND and shared.are_own(full, contexts, params.payload, siblings):
+        repeat = calls.put_op(full, op.deadline_ms, params, response.context)
+        yield repeat
+        if repeat.answer is not None:  # otherwise they remain siblings
+            op, response = repeat, answered(repeat)
+    return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
 
 
 def _plain(params: PutParams) -> PutParams:
@@ -116,7 +118,7 @@ def _report_forgotten(calls: CallContext, key: Key, op: Op) -> None:
     warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
-def _over(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[Op]:
+def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[Op]:
     """Continue a put or delete that found values which its caller has not read."""
     merge, is_delete = calls.merge, op.flags & m.DELETE
 
@@ -133,13 +135,13 @@ def _over(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[Op]:
             merged = merge([value, *calls.decode_all(key, values)])
         except merges.Undecided:
             return None
-        calls.driver.figures.merges += 1
+        calls.driver.metrics.merges += 1
         return calls.coder.encode(key, merged)
 
     try:
-        return (yield from further(op, absorb))
+        return (yield from continue_overwrite(op, absorb))
     except Exception:
-        yield _leaving(op)
+        yield _release_op(op)
         raise
 
 
@@ -147,64 +149,64 @@ def resolve(
     calls: CallContext, key: Key, value: Any, context: Context, ttl: Seconds | None, expiry: Expiry
 ) -> Flow[Written]:
     """Replace the siblings of a conflict, keeping their `expiry` unless there is a `ttl`."""
-    params = keeping(
+    params = with_expiry(
         calls.put_params(WriteOptions(ttl=ttl), calls.coder.encode(key, value)), expiry
     )
     return put(calls, key, calls.full_key(key), value, context, params, calls.deadline_ms())
 
 
-def keeping(params: PutParams, expiry: Expiry) -> PutParams:
+def with_expiry(params: PutParams, expiry: Expiry) -> PutParams:
     """Make a put keep an existing expiry, unless it has a TTL of its own or is a delete."""
     if params.ttl_ms or params.flags & m.DELETE:
         return params
     return replace(params, flags=params.flags | expiry.flags, ttl_ms=expiry.ttl_ms)
 
 
-def _sent(calls: CallContext, op: Op, memory: ContextCache) -> Flow[Any]:
+def _sent(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Any]:
     yield op
-    return _settled(calls, op, memory)
+    return _put_response(calls, op, contexts)
 
 
-def _settled(calls: CallContext, op: Op, memory: ContextCache) -> Any:
+def _put_response(calls: CallContext, op: Op, contexts: ContextCache) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
-        calls.callers.common.doubt(op.key, memory, op.params.payload)
+        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload)
     return answered(op)
 
 
-def _leaving(op: Op) -> Op:
+def _release_op(op: Op) -> Op:
     """Release the call's place in the key's queue when it ends without a final write."""
-    leaving = Op(PAUSE, op.key, 0)
-    leaving.place = op.place
-    return leaving
+    release = Op(PAUSE, op.key, 0)
+    release.ticket = op.ticket
+    return release
 
 
-def written(
+def record_write(
     calls: CallContext,
     key: Key,
     full: bytes,
     op: Op,
-    answer: m.PutOk,
-    memory: ContextCache,
+    response: m.PutOk,
+    contexts: ContextCache,
     is_read: bool = True,
 ) -> Written:
     """Process a PUT_OK. `is_read` means that the caller has read what the put replaced."""
-    context, values = answer.context, answer.values
-    common = calls.callers.common
+    context, values = response.context, response.values
+    shared = calls.callers.shared
     if not values:
-        common.settle(full)
+        shared.clear_unknown_outcomes(full)
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
-    covered = answer.own or op.context if values else context
+    covered = response.own or op.context if values else context
     if is_read or not values:
-        memory.put(full, covered, op.ended_ms, is_read, len(values))
+        contexts.put(full, covered, op.ended_ms, is_read, len(values))
     else:
-        memory.wrote(full, covered)
-    if not memory.tells or (values and not is_read):
-        common.tell(full, context, len(values))
-    fallbacks = dict(answer.stand_ins) if answer.stand_ins else {}
+        contexts.wrote(full, covered)
+    if not contexts.updates_shared or (values and not is_read):
+        shared.record_context(full, context, len(values))
+    fallbacks = dict(response.stand_ins) if response.stand_ins else {}
     if not values:
-        return Written(Context(context), [], answer.acked, fallbacks)
-    return Written(None, calls.decode_all(key, values), answer.acked, fallbacks)
+        return Written(Context(context), [], response.acked, fallbacks)
+    return Written(None, calls.decode_all(key, values), response.acked, fallbacks)
 
 
 # --- siblings -------------------------------------------------------------------------------------
@@ -242,7 +244,7 @@ def merge_siblings(
         if isinstance(siblings, Identical):
             return siblings[0]
         raise conflict_error(calls, key, siblings, context, expiry, maybe_applied) from None
-    calls.driver.figures.merges += 1
+    calls.driver.metrics.merges += 1
     return merged
 
 
@@ -256,7 +258,7 @@ def conflict_error(
 ) -> ConflictError:
     """Count a conflict, and build the error through which the caller can resolve it."""
     seen = Context(context)
-    calls.driver.figures.conflicts += 1
+    calls.driver.metrics.conflicts += 1
     return ConflictError(
         f"{key!r} has {len(siblings)} concurrent values",
         key=key,
@@ -286,18 +288,18 @@ def modify(
 ) -> Flow[Any]:
     """Apply `change` to the current value and store the result, retrying on concurrent writes."""
     chosen = calls.merge_function(merge)
-    made: list[Any] = []
+    changed: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int]:
         # A function that mutates its argument must not change the caller's default.
-        start = deepcopy(default) if isinstance(default, CHANGEABLE) else default
+        start = deepcopy(default) if isinstance(default, MUTABLE) else default
         given = single_value(calls, key, values, context, chosen, start, False)
-        can_change = isinstance(given, CHANGEABLE)
+        can_change = isinstance(given, MUTABLE)
         before = calls.coder.encode(key, given) if can_change and values else b""
-        made[:] = [change(given)]
+        changed[:] = [change(given)]
         # Compare a default directly, because the bucket may be unable to encode it.
         if (
-            made[0] is None
+            changed[0] is None
             and can_change
             and (calls.coder.encode(key, given) != before if values else given != default)
         ):
@@ -306,41 +308,41 @@ def modify(
                 "lost its value; nothing was stored",
                 hint="Return the new value: lambda items: [*items, item], not items.append(item)",
             )
-        return calls.coder.encode(key, made[0]), 0
+        return calls.coder.encode(key, changed[0]), 0
 
     params = calls.put_params(options)
     can_merge = chosen is not merges.raise_
     until = calls.deadline_ms(options.timeout)
-    beside = yield from _decide(calls, key, choose, params, until, can_merge)
-    if beside is None or not can_merge:
-        return made[0]
+    with_siblings = yield from _read_modify_write(calls, key, choose, params, until, can_merge)
+    if with_siblings is None or not can_merge:
+        return changed[0]
     # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
     # further puts would only create new siblings.
-    op, answer = beside
-    context, values = answer.context, answer.values
+    op, response = with_siblings
+    context, values = response.context, response.values
     value = single_value(calls, key, values, context, chosen, default, True)
-    params = replace(keeping(params, Expiry.of(values)), payload=calls.coder.encode(key, value))
-    over = calls.put_op(op.key, op.deadline_ms, params, context)
-    memory = calls.context_cache()
-    yield over
-    if over.answer is not None:  # otherwise the change is still stored
-        written(calls, key, op.key, over, over.answer, memory)
+    params = replace(with_expiry(params, Expiry.of(values)), payload=calls.coder.encode(key, value))
+    repeat = calls.put_op(op.key, op.deadline_ms, params, context)
+    contexts = calls.context_cache()
+    yield repeat
+    if repeat.answer is not None:  # otherwise the change is still stored
+        record_write(calls, key, op.key, repeat, repeat.answer, contexts)
     return value
 
 
 def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
     """Delete the current value and return it."""
     chosen = calls.merge_function()
-    found: list[Any] = []
+    current: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
+        current[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
         return (b"", m.DELETE) if values else None
 
     params = calls.put_params()
-    yield from _decide(calls, key, choose, params, calls.deadline_ms(), False)
-    if found[0] is not MISSING:
-        return found[0]
+    yield from _read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
+    if current[0] is not MISSING:
+        return current[0]
     if default is MISSING:
         raise KeyMissing(f"{key!r} has no value", op="get", key=key)
     return default
@@ -350,21 +352,23 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
     """Store `value` if the key has none, and return the key's value."""
     chosen = calls.merge_function()
     payload = calls.coder.encode(key, value)
-    found: list[Any] = []
+    current: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [single_value(calls, key, values, context, chosen, value, False)]
+        current[:] = [single_value(calls, key, values, context, chosen, value, False)]
         return None if values else (payload, 0)
 
     params = calls.put_params()
-    beside = yield from _decide(calls, key, choose, params, calls.deadline_ms(), False)
-    if beside is None:
-        return found[0]
-    _, answer = beside
-    return single_value(calls, key, answer.values, answer.context, chosen, value, True)
+    with_siblings = yield from _read_modify_write(
+        calls, key, choose, params, calls.deadline_ms(), False
+    )
+    if with_siblings is None:
+        return current[0]
+    _, response = with_siblings
+    return single_value(calls, key, response.values, response.context, chosen, value, True)
 
 
-def _decide(
+def _read_modify_write(
     calls: CallContext, key: Key, choose: Choose, params: PutParams, until: int, can_merge: bool
 ) -> Flow[tuple[Op, m.PutOk] | None]:
     """Read a key and write what `choose` returns, choosing again if the key has changed.
@@ -372,52 +376,52 @@ def _decide(
     Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
     the race writes a sibling instead of raising Overtaken.
     """
-    full, memory, place = calls.full_key(key), calls.context_cache(), QueueTicket()
-    began = moment()
+    full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
+    began = logical_time()
     op = calls.get_op(full, until)
-    op.place = place
+    op.ticket = ticket
     try:
         yield op
         began_ms = op.started_ms
         op = yield from calls.fresh(full, op)
-        found: m.GetOk = answered(op)
-        context, values = found.context, found.values
+        read: m.GetOk = answered(op)
+        context, values = read.context, read.values
         mode, rounds = m.AUTO, 0
         while True:
-            memory.read(full, began, context, op.ended_ms)
+            contexts.read(full, began, context, op.ended_ms)
             chosen = choose(values, context)
             if chosen is None:
-                yield _leaving(op)
+                yield _release_op(op)
                 return None
             payload, flags = chosen
             proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
-            began, rounds = moment(), rounds + 1
-            op = calls.put_op(full, until, keeping(proposed, Expiry.of(values)), context, mode)
-            op.place = place
-            answer = yield from _sent(calls, op, memory)
-            if isinstance(answer, m.Conflict) and answer.context == context:
+            began, rounds = logical_time(), rounds + 1
+            op = calls.put_op(full, until, with_expiry(proposed, Expiry.of(values)), context, mode)
+            op.ticket = ticket
+            response = yield from _sent(calls, op, contexts)
+            if isinstance(response, m.Conflict) and response.context == context:
                 # A 0.1.0 node responds like this to any context: see `overwrite`.
-                op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(calls, op, memory)
-            if not isinstance(answer, m.Conflict):
-                written(calls, key, full, op, answer, memory)
-                return (op, answer) if answer.values else None
+                op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
+                response = yield from _sent(calls, op, contexts)
+            if not isinstance(response, m.Conflict):
+                record_write(calls, key, full, op, response, contexts)
+                return (op, response) if response.values else None
             if op.maybe_applied:
                 # Choosing again would apply the change twice if the first attempt was stored.
                 if not can_merge:
                     raise _overtaken(op, rounds, "one attempt may have been stored", True)
-                op = again(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(calls, op, memory)
-                written(calls, key, full, op, answer, memory)
-                return (op, answer) if answer.values else None
-            if is_last(op, began_ms):
+                op = next_round(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
+                response = yield from _sent(calls, op, contexts)
+                record_write(calls, key, full, op, response, contexts)
+                return (op, response) if response.values else None
+            if is_last_round(op, began_ms):
                 if not can_merge:
                     raise _overtaken(op, rounds, "nothing was stored", False)
                 mode = m.CAUSAL
-            context, values = answer.context, answer.values
+            context, values = response.context, response.values
     except Exception:
         if op.answer is not None:
-            yield _leaving(op)
+            yield _release_op(op)
         raise
 
 

@@ -6,9 +6,9 @@
     otherwise      the current thread or asyncio task
 
 A thread or task uses its own context for a key until it has not used the key for 30 s
-(`memory.ALONE_MS`). After that, or if it never used the key, it uses the latest context that this
-client has seen outside requests. One thread can therefore write back a value that another thread
-read without overwriting newer writes.
+(`context_cache.ALONE_MS`). After that, or if it never used the key, it uses the latest context that
+this client has seen outside requests. One thread can therefore write back a value that another
+thread read without overwriting newer writes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from weakref import ref
 import msgspec
 
 from dynamo.client.causality.context_cache import CallerContexts, ContextCache, SharedContexts
-from dynamo.client.origin import freed_in_children
+from dynamo.client.origin import reset_on_fork
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -35,10 +35,10 @@ R = TypeVar("R")
 class Callers:
     """The threads and tasks that use one client, and their contexts."""
 
-    __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "common", "loop")
+    __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "loop", "shared")
 
     def __init__(self) -> None:
-        self.common = SharedContexts(freed_in_children(threading.RLock()))
+        self.shared = SharedContexts(reset_on_fork(threading.RLock()))
         self._threads = threading.local()
         # Keyed by id(task). An entry is removed before its id can be reused.
         self._tasks: dict[int, tuple[ref[Any], CallerContexts]] = {}
@@ -46,14 +46,14 @@ class Callers:
         self.loop: Any = None  # the event loop, if all callers share one
         _hook()
 
-    def memory(self) -> ContextCache:
+    def current_cache(self) -> ContextCache:
         """Return the context cache of the current request, task or thread."""
         if UNHOOKED and len(sys.modules) != self._modules:
             self._modules = len(sys.modules)
             _hook()
-        here = _current() if FINDERS else _entered.get()
-        if here is not None:
-            return here.request.memory(self)
+        active = _current() if REQUEST_LOOKUPS else _entered.get()
+        if active is not None:
+            return active.request.memory(self)
         events = sys.modules.get("asyncio.events")  # avoid importing asyncio if it is unused
         if events is not None:
             loop = self.loop or events._get_running_loop()  # a system call, so avoid it
@@ -63,7 +63,7 @@ class Callers:
         try:
             own: CallerContexts = self._threads.own
         except AttributeError:
-            own = self._threads.own = CallerContexts(self.common)
+            own = self._threads.own = CallerContexts(self.shared)
         return own
 
     def _of_task(self, task: Any) -> CallerContexts:
@@ -72,7 +72,7 @@ class Callers:
         if held is None:
             held = tasks[number] = (
                 ref(task, lambda _: tasks.pop(number, None)),
-                CallerContexts(self.common),
+                CallerContexts(self.shared),
             )
         return held[1]
 
@@ -91,23 +91,23 @@ class request:  # noqa: N801 - used as a statement
     Enter the same object again to resume it. For web frameworks, see `dynamo.per_request`.
     """
 
-    __slots__ = ("_lock", "_memories")
+    __slots__ = ("_caches", "_lock")
 
     _is_implicit = False  # whether a framework hook created it
 
     def __init__(self) -> None:
-        self._memories: dict[Callers, ContextCache] = {}
-        self._lock = freed_in_children(threading.RLock())
+        self._caches: dict[Callers, ContextCache] = {}
+        self._lock = reset_on_fork(threading.RLock())
 
     def memory(self, callers: Callers) -> ContextCache:
         """Return this request's context cache for one client."""
-        memory = self._memories.get(callers)
-        if memory is None:
+        contexts = self._caches.get(callers)
+        if contexts is None:
             with self._lock:
-                memory = self._memories.setdefault(
-                    callers, ContextCache(lock=self._lock, archive=callers.common.archive)
+                contexts = self._caches.setdefault(
+                    callers, ContextCache(lock=self._lock, archive=callers.shared.archive)
                 )
-        return memory
+        return contexts
 
     def __enter__(self) -> request:
         _entered.set(Entered(self, _entered.get()))
@@ -139,13 +139,13 @@ def entered() -> Entered | None:
 
 def _current() -> Entered | None:
     """Like `entered`, but also find a request that its framework has not signalled yet."""
-    here = _entered.get()
-    if here is None or here.request._is_implicit:
-        for find in FINDERS:
-            found = find()
-            if found is not None:
-                return Entered(found, None)
-    return here
+    active = _entered.get()
+    if active is None or active.request._is_implicit:
+        for find in REQUEST_LOOKUPS:
+            scope = find()
+            if scope is not None:
+                return Entered(scope, None)
+    return active
 
 
 def leave() -> None:
@@ -162,26 +162,28 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 
     Outside a request, the function is returned unchanged.
     """
-    here = _current()
+    active = _current()
 
     @wraps(function)
     def run(*args: P.args, **named: P.kwargs) -> R:
         outer = _entered.get()
-        _entered.set(here)
+        _entered.set(active)
         try:
             return function(*args, **named)
         finally:
             _entered.set(outer)
 
-    return function if here is None else run
+    return function if active is None else run
 
 
 # --- frameworks with request signals
 
 UNHOOKED = ["flask", "django.core.signals"]  # modules not imported yet
-FINDERS: list[Callable[[], request | None]] = []  # each returns a framework's current request
+REQUEST_LOOKUPS: list[
+    Callable[[], request | None]
+] = []  # each returns a framework's current request
 _SCOPE = "_dynamo_request"
-_hooking = freed_in_children(threading.RLock())
+_hooking = reset_on_fork(threading.RLock())
 
 
 def _hook() -> None:
@@ -220,17 +222,17 @@ def _flask_request() -> request | None:
 
 
 def _begin(*_: Any, **__: Any) -> None:
-    here = entered()
-    if here is not None:
-        if type(here.request) is not _Signalled:
+    active = entered()
+    if active is not None:
+        if type(active.request) is not _Signalled:
             return  # already inside `per_request` or an explicit scope
         leave()
     (_flask_request() or _Signalled()).__enter__()
 
 
 def _end(*_: Any, **__: Any) -> None:
-    here = entered()
-    if here is not None and type(here.request) is _Signalled:
+    active = entered()
+    if active is not None and type(active.request) is _Signalled:
         leave()
 
 
@@ -241,7 +243,7 @@ def subscribe(name: str) -> bool:
     if not hasattr(module, "request_started") or not hasattr(module, ends):
         return False
     if name == "flask":
-        FINDERS.append(_flask_request)
+        REQUEST_LOOKUPS.append(_flask_request)
     with suppress(RuntimeError):  # an old Flask without signals
         module.request_started.connect(_begin, weak=False)
         getattr(module, ends).connect(_end, weak=False)

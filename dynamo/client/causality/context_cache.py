@@ -1,7 +1,7 @@
 """Bounded caches of the contexts that each caller has seen.
 
 A put replaces what its caller has read, and that caller's own writes since. `callers` identifies
-the caller. A request or session has a `ContextCache`; a thread or task has an `CallerContexts`, and
+the caller. A request or session has a `ContextCache`; a thread or task has a `CallerContexts`, and
 `SharedContexts` holds the latest context of any thread or task. Reads that overflow a cache move to
 the `archive`.
 
@@ -36,41 +36,43 @@ from dynamo.client.causality.archive import Archive
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `SharedContexts` archives its keys
-ALONE_MS = 30_000  # how long a thread or task prefers its own context to the shared one
+OWN_CONTEXT_MS = 30_000  # how long a thread or task prefers its own context to the shared one
 SEEN_MIN = 100  # keys that a thread or task caches before it looks for expired ones
-DOUBTS_MAX, DOUBTS_OF_KEY, DOUBT_BYTES_MAX = 100, 8, 64 << 10
+UNKNOWN_KEYS_MAX, UNKNOWN_PUTS_MAX, UNKNOWN_BYTES_MAX = 100, 8, 64 << 10
 
 # A process-wide sequence that orders the starts and ends of calls, and numbers the callers.
-moment: Callable[[], int] = count(1).__next__
+logical_time: Callable[[], int] = count(1).__next__
 
 
-class Seen(msgspec.Struct, eq=False, gc=False, array_like=True):
+class CachedContext(msgspec.Struct, eq=False, gc=False, array_like=True):
     """What one caller has seen of a key."""
 
     context: bytes
     is_read: bool  # False if the caller has only written the key
     by_put: bool
     at_ms: int
-    ended: int  # the `moment` at which the call finished
-    era: int = 0  # the key's `Known.era` when this entry was recorded
+    ended: int  # the `logical_time` at which the call finished
+    era: int = 0  # the key's `SharedKeyState.era` when this entry was recorded
     caller: int = SHARED  # the number of the thread or task
 
 
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder(Seen).decode
+_unpack = msgspec.msgpack.Decoder(CachedContext).decode
 
 
-def _archived(archive: Archive, caller: int, key: bytes) -> Seen | None:
+def _archived(archive: Archive, caller: int, key: bytes) -> CachedContext | None:
     data = archive.get(caller, key)
     return _unpack(data) if data else None
 
 
-def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: int = 0) -> Seen:
+def after_read(
+    cached: CachedContext | None, began: int, context: bytes, now_ms: int, era: int = 0
+) -> CachedContext:
     """Return the cache entry after a read that started at `began` and returned `context`."""
-    if held is None or not held.by_put or began > held.ended:
-        return Seen(context, True, False, now_ms, moment(), era)
-    held.is_read = True
-    return held
+    if cached is None or not cached.by_put or began > cached.ended:
+        return CachedContext(context, True, False, now_ms, logical_time(), era)
+    cached.is_read = True
+    return cached
 
 
 class ContextCache:
@@ -78,7 +80,9 @@ class ContextCache:
 
     __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "archive")
 
-    tells = False  # whether `read` and `put` also do the work of `SharedContexts.tell`
+    updates_shared = (
+        False  # whether `read` and `put` also do the work of `SharedContexts.record_context`
+    )
 
     def __init__(
         self,
@@ -88,12 +92,12 @@ class ContextCache:
     ) -> None:
         """Pass `lock` if threads share this cache."""
         # With a plain dict, finding the first item scans all deleted entries (6 us here).
-        self._keys: OrderedDict[bytes, Seen] = OrderedDict()
+        self._keys: OrderedDict[bytes, CachedContext] = OrderedDict()
         self._limit = limit
         self._lock = nullcontext() if lock is None else lock
-        self._caller = moment()
+        self._caller = logical_time()
         self.archive = archive
-        self._overflow: Archive | None = None  # `archive`, once this memory has written to it
+        self._overflow: Archive | None = None  # `archive`, once this cache has written to it
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -102,7 +106,7 @@ class ContextCache:
         """Return a number that is equal for callers that share their unknown outcomes."""
         return self._caller
 
-    def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
+    def get(self, key: bytes, now_ms: int = 0) -> CachedContext | None:
         """Return the entry for a full key, or None."""
         seen = self._keys.get(key)
         if seen is None and self._overflow is not None:
@@ -128,9 +132,9 @@ class ContextCache:
         `is_read` means that the put was based on a read, possibly one made elsewhere.
         """
         with self._lock:
-            held = self.get(key)
-            is_read = is_read or (held is not None and held.is_read)
-            self._keep(key, Seen(context, is_read, True, now_ms, moment()))
+            cached = self.get(key)
+            is_read = is_read or (cached is not None and cached.is_read)
+            self._keep(key, CachedContext(context, is_read, True, now_ms, logical_time()))
 
     def wrote(self, key: bytes, context: bytes) -> None:
         """Record an acknowledged put whose siblings the caller has not read."""
@@ -149,7 +153,7 @@ class ContextCache:
         if self._overflow is not None:
             self._overflow.put(self._caller, key, b"")
 
-    def _keep(self, key: bytes, seen: Seen) -> None:
+    def _keep(self, key: bytes, seen: CachedContext) -> None:
         keys = self._keys
         keys[key] = seen
         keys.move_to_end(key)
@@ -161,27 +165,35 @@ class ContextCache:
             keys.pop(oldest, None)  # last, because `get` takes no lock
 
 
-class Known:
+class SharedKeyState:
     """The state of one key that all threads and tasks share."""
 
-    __slots__ = ("era", "is_read", "latest", "told")
+    __slots__ = ("era", "is_read", "last_context", "latest")
 
-    def __init__(self, archived: Seen | None = None) -> None:
-        self.era = moment() if archived is None else archived.era  # other eras are obsolete
+    def __init__(self, archived: CachedContext | None = None) -> None:
+        self.era = logical_time() if archived is None else archived.era  # other eras are obsolete
         self.latest = archived  # the entry of the caller that used the key last
         self.is_read = archived is not None  # by any caller
-        self.told = b""  # the latest context if it covered at most one value, else b""
+        self.last_context = b""  # the latest context if it covered at most one value, else b""
 
 
 class SharedContexts:
     """The contexts shared by one client's threads and tasks, and its unresolved puts."""
 
-    __slots__ = ("_doubts", "_keys", "_limit", "_lock", "archive", "is_shared", "overflowed")
+    __slots__ = (
+        "_keys",
+        "_limit",
+        "_lock",
+        "_unknown_outcomes",
+        "archive",
+        "is_shared",
+        "overflowed",
+    )
 
     def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
-        self._keys: OrderedDict[bytes, Known] = OrderedDict()
+        self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
         # Full key -> the scope and payload of each put that may have been stored.
-        self._doubts: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
+        self._unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
         self._limit = limit
         self._lock = lock
         self.archive = Archive(lock)
@@ -192,12 +204,12 @@ class SharedContexts:
     def __len__(self) -> int:
         return len(self._keys)
 
-    def _of(self, key: bytes) -> Known:
+    def _of(self, key: bytes) -> SharedKeyState:
         keys = self._keys
         known = keys.get(key)
         if known is None:
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
-            known = keys[key] = Known(archived)
+            known = keys[key] = SharedKeyState(archived)
             if len(keys) > self._limit:
                 oldest, evicted = keys.popitem(False)
                 if evicted.is_read:
@@ -206,77 +218,77 @@ class SharedContexts:
             keys.move_to_end(key)
         return known
 
-    def _find(self, key: bytes) -> Known | None:
+    def _find(self, key: bytes) -> SharedKeyState | None:
         """Look a key up without moving it into the cache."""
         known = self._keys.get(key)
         if known is not None:
             return known
         with self._lock:  # another thread may be moving it
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
-            return self._keys.get(key) or (None if archived is None else Known(archived))
+            return self._keys.get(key) or (None if archived is None else SharedKeyState(archived))
 
     # --- contexts from responses
 
-    def told(self, key: bytes) -> bytes:
+    def last_context(self, key: bytes) -> bytes:
         """Return the initial context for a put whose caller has not read the key."""
         known = self._keys.get(key)
-        return b"" if known is None else known.told
+        return b"" if known is None else known.last_context
 
-    def tell(self, key: bytes, context: bytes, values: int) -> None:
+    def record_context(self, key: bytes, context: bytes, values: int) -> None:
         """Record the context of a response, unless it covers siblings, which must be read first."""
         with self._lock:
-            self._of(key).told = context if values < 2 else b""
+            self._of(key).last_context = context if values < 2 else b""
 
-    def doubt(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
+    def record_unknown_outcome(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
         """Remember the value of a put whose outcome is unknown."""
-        if len(payload) > DOUBT_BYTES_MAX:
+        if len(payload) > UNKNOWN_BYTES_MAX:
             return
         with self._lock:
-            doubts = (*self._doubts.get(key, ()), (caller.scope(), payload))
-            self._doubts[key] = doubts[-DOUBTS_OF_KEY:]
-            while len(self._doubts) > DOUBTS_MAX:
-                self._doubts.popitem(last=False)
+            outcomes = (*self._unknown_outcomes.get(key, ()), (caller.scope(), payload))
+            self._unknown_outcomes[key] = outcomes[-UNKNOWN_PUTS_MAX:]
+            while len(self._unknown_outcomes) > UNKNOWN_KEYS_MAX:
+                self._unknown_outcomes.popitem(last=False)
 
-    def settle(self, key: bytes) -> None:
+    def clear_unknown_outcomes(self, key: bytes) -> None:
         """Forget the key's unknown outcomes, after an acknowledged put that has no siblings."""
-        if self._doubts:
+        if self._unknown_outcomes:
             with self._lock:
-                self._doubts.pop(key, None)
+                self._unknown_outcomes.pop(key, None)
 
     def are_own(self, key: bytes, caller: ContextCache, payload: bytes, values: list[Any]) -> bool:
         """Return whether each value is `payload`, or one of this caller's unknown outcomes."""
-        doubts = self._doubts.get(key)
-        if doubts is None:
+        outcomes = self._unknown_outcomes.get(key)
+        if outcomes is None:
             return False
-        own = [payload, *(sent for scope, sent in doubts if scope == caller.scope())]
+        own = [payload, *(sent for scope, sent in outcomes if scope == caller.scope())]
         return all(held in own for _, held, *_ in values)
 
 
 class CallerContexts(ContextCache):
     """The contexts of one thread or task. Keys not used recently fall back to `SharedContexts`."""
 
-    __slots__ = ("__weakref__", "_common", "_seen", "_seen_max")
+    __slots__ = ("__weakref__", "_seen", "_seen_max", "_shared_contexts")
 
-    tells = True
+    updates_shared = True
 
-    def __init__(self, common: SharedContexts) -> None:
-        self._common = common
-        self._caller = moment()
+    def __init__(self, shared: SharedContexts) -> None:
+        self._shared_contexts = shared
+        self._caller = logical_time()
         self._overflow = None
-        self._seen: dict[bytes, Seen] = {}
+        self._seen: dict[bytes, CachedContext] = {}
         self._seen_max = SEEN_MIN
 
     def scope(self) -> int:
         """See `ContextCache.scope`."""
         return SHARED
 
-    def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
+    def get(self, key: bytes, now_ms: int = 0) -> CachedContext | None:
         """Return the entry on which this caller's next put is based."""
-        known = self._common._find(key)
+        known = self._shared_contexts._find(key)
         if known is None or known.latest is None:
             return None
         own, latest = self._own(key, known), known.latest
-        if own is not None and now_ms - own.at_ms < ALONE_MS:
+        if own is not None and now_ms - own.at_ms < OWN_CONTEXT_MS:
             return own
         if latest.is_read is known.is_read:
             return latest
@@ -284,10 +296,10 @@ class CallerContexts(ContextCache):
 
     def has_forgotten(self, key: bytes) -> bool:
         """See `ContextCache.has_forgotten`."""
-        archive = self._common.archive
+        archive = self._shared_contexts.archive
         return archive.in_use and archive.was_evicted(SHARED, key)
 
-    def _own(self, key: bytes, known: Known) -> Seen | None:
+    def _own(self, key: bytes, known: SharedKeyState) -> CachedContext | None:
         """Return this thread's or task's own latest entry for the key."""
         latest = known.latest
         if latest is None or latest.caller == self._caller:
@@ -297,14 +309,18 @@ class CallerContexts(ContextCache):
             own = _archived(self._overflow, self._caller, key)
         return own if own is not None and own.era == known.era else None
 
-    def _record(self, key: bytes, known: Known, seen: Seen) -> None:
+    def _record(self, key: bytes, known: SharedKeyState, seen: CachedContext) -> None:
         """Make `seen` the latest, archiving the previous one if its caller has no other copy."""
-        common, last = self._common, known.latest
+        shared, last = self._shared_contexts, known.latest
         if last is not None and last.caller != self._caller and last.is_read:
-            common.is_shared = True
-            other = common.overflowed.get(last.caller) if common.overflowed else None
-            if other is not None and key not in other._seen and seen.at_ms - last.at_ms < ALONE_MS:
-                common.archive.put(last.caller, key, _pack(last))
+            shared.is_shared = True
+            other = shared.overflowed.get(last.caller) if shared.overflowed else None
+            if (
+                other is not None
+                and key not in other._seen
+                and seen.at_ms - last.at_ms < OWN_CONTEXT_MS
+            ):
+                shared.archive.put(last.caller, key, _pack(last))
         seen.caller = self._caller
         known.latest = self._seen[key] = seen
 
@@ -312,55 +328,55 @@ class CallerContexts(ContextCache):
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
         """See `ContextCache.read`."""
-        common = self._common
-        with common._lock:
-            known = common._of(key)
-            held = self._own(key, known)
-            seen = after_read(held, began, context, now_ms, known.era)
+        shared = self._shared_contexts
+        with shared._lock:
+            known = shared._of(key)
+            cached = self._own(key, known)
+            seen = after_read(cached, began, context, now_ms, known.era)
             self._record(key, known, seen)
             known.is_read = True
-            known.told = context if values < 2 else b""
+            known.last_context = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
-            self._tidy(now_ms)
+            self._evict(now_ms)
 
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
     ) -> None:
         """See `ContextCache.put`."""
-        common = self._common
-        with common._lock:
-            known = common._of(key)
-            if not is_read and known.latest is not None and (held := self._own(key, known)):
-                is_read = held.is_read
-            seen = Seen(context, is_read, True, now_ms, moment(), known.era)
+        shared = self._shared_contexts
+        with shared._lock:
+            known = shared._of(key)
+            if not is_read and known.latest is not None and (cached := self._own(key, known)):
+                is_read = cached.is_read
+            seen = CachedContext(context, is_read, True, now_ms, logical_time(), known.era)
             self._record(key, known, seen)
             known.is_read = known.is_read or is_read
-            known.told = context if values < 2 else b""
+            known.last_context = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
-            self._tidy(now_ms)
+            self._evict(now_ms)
 
     def updated(self, key: bytes, context: bytes) -> None:
         """See `ContextCache.updated`."""
-        common = self._common
-        with common._lock:
-            common._keys.pop(key, None)
-            common.archive.put(SHARED, key, b"")
+        shared = self._shared_contexts
+        with shared._lock:
+            shared._keys.pop(key, None)
+            shared.archive.put(SHARED, key, b"")
 
-    def _tidy(self, now_ms: int) -> None:
+    def _evict(self, now_ms: int) -> None:
         """Drop expired entries and the oldest beyond `KEYS_MAX`, archiving those `SharedContexts`
         lacks.
         """
-        common = self._common
-        with common._lock:
+        shared = self._shared_contexts
+        with shared._lock:
             held = self._seen.copy()  # a signal handler may call the client meanwhile
-            recent = [item for item in held.items() if now_ms - item[1].at_ms < ALONE_MS]
+            recent = [item for item in held.items() if now_ms - item[1].at_ms < OWN_CONTEXT_MS]
             recent.sort(key=lambda item: item[1].ended)
             if len(recent) > KEYS_MAX:
-                self._overflow = common.archive
-                common.overflowed[self._caller] = self
+                self._overflow = shared.archive
+                shared.overflowed[self._caller] = self
             for key, seen in recent[:-KEYS_MAX]:
-                known = common._find(key) if seen.is_read and common.is_shared else None
+                known = shared._find(key) if seen.is_read and shared.is_shared else None
                 if known and known.latest and known.latest.caller != self._caller:
-                    common.archive.put(self._caller, key, _pack(seen))
+                    shared.archive.put(self._caller, key, _pack(seen))
             self._seen = dict(recent[-KEYS_MAX:])
         self._seen_max = 2 * max(SEEN_MIN, len(self._seen))

@@ -25,7 +25,7 @@ from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import SystemClock, now_ms
 from dynamo.client.drivers.sockets import Discover, Sockets, key_path, read_key
-from dynamo.client.drivers.thread_driver import end, loosely
+from dynamo.client.drivers.thread_driver import end, weak_callback
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -64,30 +64,30 @@ class AsyncioDriver:
         self._key = key
         self._key_file = key_path(options.key)
         self._discover: Discover | None = None
-        self._move_in()
-        origin.told_of_forks(self)
-        self.closed = False  # set last, so `__del__` skips a partly built core
+        self._init_process()
+        origin.notify_on_fork(self)
+        self.closed = False  # set last, so `__del__` skips a partly built driver
 
-    def _move_in(self) -> None:
+    def _init_process(self) -> None:
         """Create the per-process state."""
         origin.ForkCounter.notice()
         forks, options = origin.ForkCounter.forks, self._options
-        self.figures = ClientMetrics()
+        self.metrics = ClientMetrics()
         self.engine = Engine(
             options.seeds,
             random.Random(os.urandom(32)),
             via=options.via,
             max_in_flight=options.max_in_flight,
             max_queued_bytes=options.max_queued_bytes,
-            figures=self.figures,
+            metrics=self.metrics,
             switch_ring=options.switch_ring,
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self.callers.loop = None
         self._thread = 0  # id of the thread that runs the loop
-        opened, closing = loosely(self._opened), loosely(self._closing)
-        self._wires = Sockets(self.engine, opened, closing, self._key, self._key_file)
-        self._wires.discover = self._discover
+        opened, closing = weak_callback(self._opened), weak_callback(self._closing)
+        self._sockets = Sockets(self.engine, opened, closing, self._key, self._key_file)
+        self._sockets.discover = self._discover
         self._flushing = False
         self._scheduled_ms = NEVER_MS  # when the pending flush was scheduled
         self._reads = 0  # submitted since the last flush
@@ -97,9 +97,9 @@ class AsyncioDriver:
 
     def discover_with(self, discover: Discover) -> None:
         """Look up further seeds with `discover` whenever a node is unreachable."""
-        self._discover = self._wires.discover = discover
+        self._discover = self._sockets.discover = discover
 
-    def _arrive(self) -> None:
+    def _init_after_fork(self) -> None:
         """Reinitialize in a forked child, inside its own event loop."""
         try:
             asyncio.get_running_loop()
@@ -111,18 +111,18 @@ class AsyncioDriver:
         origin.ForkCounter.notice()
         with origin.ForkCounter.arriving:
             if self._forks != origin.ForkCounter.forks:
-                self._move_in()
+                self._init_process()
 
     def forked(self) -> None:
         """In a forked child, detach from the parent's loop and sockets without closing them."""
         origin.keep(self._loop)
-        self._wires.leave()
+        self._sockets.leave()
 
     # --- flows --------------------------------------------------------------------------------
 
     async def run(self, flow: Flow[R]) -> R:
         """Run a flow in this task and return its result."""
-        told = True  # whether ClientClosed may bypass the flow
+        may_raise = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
             while True:
@@ -133,18 +133,18 @@ class AsyncioDriver:
                     finally:
                         if not op.done:
                             self.engine.cancel(now_ms(), op)
-                    told = False
+                    may_raise = False
                 except ClientClosed as error:
-                    if told:
+                    if may_raise:
                         raise
-                    told = True
+                    may_raise = True
                     end(op, error)  # let the flow report its partial progress
                 op = flow.send(op)
         except StopIteration as stop:
             result: R = stop.value
             return result
 
-    async def one(self, op: Op) -> Op:
+    async def run_op(self, op: Op) -> Op:
         """Run one operation and return it once it has finished."""
         return await self.run(_alone(op))
 
@@ -210,13 +210,13 @@ class AsyncioDriver:
             raise ClientClosed("the client is closed")
         known = self._loop
         if self._forks != origin.ForkCounter.forks:
-            self._arrive()
+            self._init_after_fork()
         elif self._flushing and known and known.is_running() and get_ident() == self._thread:
             return known
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             if os.getpid() != origin.ForkCounter.pid:  # a fork that bypassed Python's fork hooks
-                self._arrive()
+                self._init_after_fork()
             with (
                 origin.ForkCounter.arriving
             ):  # loops in two threads may both find the old one closed
@@ -239,7 +239,7 @@ class AsyncioDriver:
         self.engine.take_completed()  # their tasks can never resume
         self._flushing, self._timer, self._armed_ms = False, None, NEVER_MS
         self._loop = self.callers.loop = loop
-        for address, descriptor in self._wires.descriptors().items():
+        for address, descriptor in self._sockets.descriptors().items():
             self._opened(address, descriptor)
             loop.call_soon(self._readable, address)  # the old loop may have consumed the edge
 
@@ -258,31 +258,31 @@ class AsyncioDriver:
         self._scheduled_ms = NEVER_MS
         if not self.closed:
             try:
-                self._wires.flush()
+                self._sockets.flush()
             finally:  # enforce deadlines even if the flush raises
-                self._settle()
+                self._deliver()
 
     def _readable(self, address: str) -> None:
         if self.closed:
             return
         self.engine.stalled(now_ms(), self._armed_ms)
-        if self._wires.arrived(address):
+        if self._sockets.arrived(address):
             assert self._loop is not None, "descriptors are watched by the loop"
             self._loop.call_soon(self._readable, address)
         if self.engine.has_outgoing:
             self._schedule()
-        self._settle()
+        self._deliver()
 
     def _timeout(self) -> None:
         self._timer = None
         self._armed_ms = NEVER_MS
         if not self.closed:
             try:
-                self._wires.tick()
+                self._sockets.tick()
             finally:
-                self._settle()
+                self._deliver()
 
-    def _settle(self) -> None:
+    def _deliver(self) -> None:
         """Resume the tasks whose operations have finished, and arm the next timer."""
         if self.engine.completed:
             for op in self.engine.take_completed():
@@ -322,12 +322,12 @@ class AsyncioDriver:
         with suppress(RuntimeError):  # the loop is closed, so no task is waiting
             for op in self.engine.take_completed():
                 _resume(op)
-        self._wires.close()
+        self._sockets.close()
 
     def __del__(self) -> None:
         if not getattr(self, "closed", True) and self._forks == origin.ForkCounter.forks:
             origin.warn_unclosed(self, self.created_at)
-            self._wires.drop()  # sends nothing; avoids a warning per socket
+            self._sockets.drop()  # sends nothing; avoids a warning per socket
 
 
 def _alone(op: Op) -> Flow[Op]:

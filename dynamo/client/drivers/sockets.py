@@ -162,7 +162,7 @@ class Sockets:
         if engine.ring is not self._ring:
             self._follow_ring()
         if self._leaving:
-            self._let_go()
+            self._close_former_members()
 
     def arrived(self, address: str) -> bool:
         """Receive from a node and update its connection state. Return True if more is waiting."""
@@ -346,9 +346,9 @@ class Sockets:
                     self._open(address)
         self._leaving = {address: None for address in self._sockets if address not in wanted}
 
-    def _let_go(self) -> None:
+    def _close_former_members(self) -> None:
         """Close the sockets of former members once no request is waiting for them."""
-        for address in [a for a in self._leaving if self.engine.let_go(a)]:
+        for address in [a for a in self._leaving if self.engine.release(a)]:
             del self._leaving[address]
             if address in self._sockets:  # otherwise replacing its socket failed
                 self._close(address)

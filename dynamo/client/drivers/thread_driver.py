@@ -11,14 +11,14 @@ Rules
   * Sockets and the engine are used only under the lock. The leader selects on raw descriptors,
     which is safe while other threads send.
   * A sender may also receive frames (see `sockets`), including the leader's response. It then wakes
-    the leader through the *bell*, a socket pair that is part of every select.
+    the leader through a wakeup socket pair that is part of every select.
   * A call gives up leadership however it ends: with a response, an error or Ctrl-C.
   * Ctrl-C can interrupt a critical section and leave the engine and sockets inconsistent. Each
     section therefore marks its start and end, and a thread that finds an unfinished one rebuilds
     both. Other threads' operations continue in the new engine as retries with the same put ids.
   * A signal handler or finalizer can suspend a call at any point. Calls that it makes go to a spare
-    core with separate sockets. Meanwhile, sleeping threads poll in place of a suspended leader, and
-    stop waiting for the lock after their deadline.
+    driver with separate sockets. Meanwhile, sleeping threads poll in place of a suspended leader,
+    and stop waiting for the lock after their deadline.
   * A forked child creates its own locks, sockets and put ids on its first call, and forgets the
     parent's read contexts. It never uses the parent's sockets (see `origin`).
 """
@@ -59,20 +59,20 @@ STUCK_S = 0.25  # a thread that holds the lock for this long counts as suspended
 class Waiter:
     """A waiting call: its operations, the finished ones, and the lock that it sleeps on."""
 
-    __slots__ = ("bell", "done", "engine", "ops")
+    __slots__ = ("done", "engine", "ops", "signal")
 
     def __init__(self, ops: Collection[Op]) -> None:
         self.ops = ops
         self.done: list[Op] = []
         self.engine: Engine | None = None  # the engine that they were submitted to
-        self.bell = threading.Lock()
+        self.signal = threading.Lock()
 
 
 class BlockingDriver:
     """The engine, sockets, lock and leader. Shared by all views of one client."""
 
     def __init__(self, options: Options, parent: BlockingDriver | None = None) -> None:
-        """`parent` is the core whose reentrant calls this one serves."""
+        """`parent` is the driver whose reentrant calls this one serves."""
         self._key: ClientKey | None = parent._key if parent else read_key(options.key)
         self._key_file: str = parent._key_file if parent else key_path(options.key)
         self.callers = Callers()
@@ -87,28 +87,28 @@ class BlockingDriver:
         self._calling: dict[int, None] = {}  # threads that are inside an exchange
         self._spare: BlockingDriver | None = None
         self._close_pending = False
-        self._move_in(parent.engine if parent else None)
-        origin.told_of_forks(self)
-        self.closed = False  # set last, so `__del__` skips a partly built core
+        self._init_process(parent.engine if parent else None)
+        origin.notify_on_fork(self)
+        self.closed = False  # set last, so `__del__` skips a partly built driver
 
-    def _move_in(self, previous: Engine | None = None) -> None:
+    def _init_process(self, previous: Engine | None = None) -> None:
         """Create the per-process state. Without `previous`, any ring is accepted."""
         origin.ForkCounter.notice()
         forks = origin.ForkCounter.forks
-        self.figures = ClientMetrics()
+        self.metrics = ClientMetrics()
         self._inside = False  # a critical section is running, or was interrupted
         self._lock: Any = threading.RLock()  # never re-entered, but it knows its owner
         self._sections = 0  # critical sections begun
         self._leader: Waiter | None = None
         self._wakes_ms = NEVER_MS  # when the leader's select times out
         self._sleepers: dict[Waiter, None] = {}
-        self._bell, self._ear = socket.socketpair()
-        self._bell.setblocking(False)
-        self._ear.setblocking(False)
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._wakeup_writer.setblocking(False)
+        self._wakeup_reader.setblocking(False)
         self._begin(previous)
         self._forks = forks  # set last: other threads take it to mean the state is ready
 
-    def _arrive(self) -> None:
+    def _init_after_fork(self) -> None:
         """Reinitialize on the first call in a forked child."""
         origin.ForkCounter.notice()
         with origin.ForkCounter.arriving:
@@ -116,14 +116,14 @@ class BlockingDriver:
                 raise ClientClosed("the client is closed")
             if self._forks != origin.ForkCounter.forks:
                 self._seeds = self._addresses()
-                self._move_in()
+                self._init_process()
 
     def forked(self) -> None:
-        """Close the child's copies of the selector and the bell."""
+        """Close the child's copies of the selector and the wakeup sockets."""
         for thread in self._calling.keys() - {threading.get_ident()}:
             del self._calling[thread]
-        self._wires.leave()
-        for copy in (self._selector, self._bell, self._ear):
+        self._sockets.leave()
+        for copy in (self._selector, self._wakeup_writer, self._wakeup_reader):
             with suppress(OSError):
                 copy.close()
 
@@ -136,7 +136,7 @@ class BlockingDriver:
             via=options.via,
             max_in_flight=options.max_in_flight,
             max_queued_bytes=options.max_queued_bytes,
-            figures=self.figures,
+            metrics=self.metrics,
             switch_ring=options.switch_ring,
         )
         if ":" not in options.via:
@@ -145,17 +145,17 @@ class BlockingDriver:
             engine.ring_id = previous.ring_id
         self.engine = engine
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._ear, selectors.EVENT_READ, "")
-        opened, closing = loosely(self._opened), loosely(self._closing)
-        self._wires = Sockets(engine, opened, closing, self._key, self._key_file)
-        self._wires.discover = self._discover
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ, "")
+        opened, closing = weak_callback(self._opened), weak_callback(self._closing)
+        self._sockets = Sockets(engine, opened, closing, self._key, self._key_file)
+        self._sockets.discover = self._discover
 
     def discover_with(self, discover: Discover) -> None:
         """Look up further seeds with `discover` whenever a node is unreachable."""
-        self._discover = self._wires.discover = discover
+        self._discover = self._sockets.discover = discover
 
     def _usable(self) -> BlockingDriver:
-        """This core, or a spare one if the caller has interrupted a call on this one."""
+        """This driver, or a spare one if the caller has interrupted a call on this one."""
         calling = self._calling
         # During interpreter shutdown, daemon threads are frozen wherever they were.
         busy = calling and (threading.get_ident() in calling or sys.is_finalizing())
@@ -171,23 +171,23 @@ class BlockingDriver:
 
     def run(self, flow: Flow[R]) -> R:
         """Run a flow in this thread and return its result."""
-        told = True  # whether ClientClosed may bypass the flow
+        may_raise = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
             while True:
                 try:
-                    self.one(op)
-                    told = False
+                    self.run_op(op)
+                    may_raise = False
                 except ClientClosed as error:
-                    if told:
+                    if may_raise:
                         raise
-                    told = True
+                    may_raise = True
                     end(op, error)  # let the flow report its partial progress
                 op = flow.send(op)
         except StopIteration as stop:
             return cast(R, stop.value)
 
-    def one(self, op: Op) -> Op:
+    def run_op(self, op: Op) -> Op:
         """Run one operation and return it once it has finished."""
         ops = [op]
         self._usable()._exchange(ops, Waiter(ops))
@@ -195,8 +195,8 @@ class BlockingDriver:
 
     def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Run a batch flow in this thread and return its result."""
-        if (core := self._usable()) is not self:
-            return core.run_batch(flow)
+        if (driver := self._usable()) is not self:
+            return driver.run_batch(flow)
         under_way: dict[Op, None] = {}
         waiter = Waiter(under_way.keys())
         begun = False
@@ -233,7 +233,7 @@ class BlockingDriver:
         try:
             calling[thread] = None
             if self._forks != origin.ForkCounter.forks or os.getpid() != origin.ForkCounter.pid:
-                self._arrive()
+                self._init_after_fork()
             left = False
             self._acquire(waiter)
             if self.closed or self._close_pending:
@@ -268,26 +268,26 @@ class BlockingDriver:
         self._rejoin(waiter)
         if waiter in self._sleepers and self._leader is not None:  # its sleep timed out
             self._receive(key.data for key, _ in self._selector.select(0))
-            self._wires.tick()
-            self._settle(waiter)
+            self._sockets.tick()
+            self._deliver(waiter)
         if waiter.done:
             pass
         elif self._leader is None:
             self._sleepers.pop(waiter, None)
             self._leader = waiter
             pause_ms = self._tick()
-            self._settle(waiter)
+            self._deliver(waiter)
         else:
             self._sleepers[waiter] = None
-            waiter.bell.acquire(blocking=False)
+            waiter.signal.acquire(blocking=False)
         if self._leader not in (None, waiter) and self.engine.next_due_ms() < self._wakes_ms:
-            self._ring_bell()  # otherwise the leader would sleep past this call's timer
+            self._wake_leader()  # otherwise the leader would sleep past this call's timer
         self._inside = False
         self._lock.release()
         if self._leader is waiter:
             self._lead(waiter, pause_ms)
         elif not waiter.done:
-            waiter.bell.acquire(timeout=POLL_S)
+            waiter.signal.acquire(timeout=POLL_S)
 
     def _lead(self, waiter: Waiter, pause_ms: int | None) -> None:
         """Wait on all descriptors and receive for all threads, until this call is done."""
@@ -298,22 +298,22 @@ class BlockingDriver:
             self._enter()
             self._rejoin(waiter)
             if "" in ready:
-                self._ear.recv(4096)
+                self._wakeup_reader.recv(4096)
             self._receive(ready)
             pause_ms = self._tick()
-            self._settle(waiter)
+            self._deliver(waiter)
             self._inside = False
             self._lock.release()
 
     def _receive(self, addresses: Iterable[str]) -> None:
         for address in addresses:
-            while self._wires.arrived(address):
+            while self._sockets.arrived(address):
                 pass
-        self._wires.flush()
+        self._sockets.flush()
 
     def _tick(self) -> int | None:
         """Run due timers. Return how many ms the leader may sleep, or None for no limit."""
-        pause_ms = self._wires.tick()
+        pause_ms = self._sockets.tick()
         self._wakes_ms = NEVER_MS if pause_ms is None else now_ms() + pause_ms
         return pause_ms
 
@@ -359,8 +359,8 @@ class BlockingDriver:
         if self.closed:  # closed after this waiter's engine was discarded
             self.engine.fail_all(now, _closed_meanwhile)
         else:
-            self._wires.flush()
-        self._settle(waiter)
+            self._sockets.flush()
+        self._deliver(waiter)
 
     def _rejoin(self, waiter: Waiter) -> None:
         if waiter.engine is not self.engine:
@@ -374,11 +374,11 @@ class BlockingDriver:
         """
         if self.closed:
             return
-        old = self._wires
+        old = self._sockets
         self._seeds = self._addresses()
         self._begin(self.engine)
         old.drop()
-        self._ring_bell()  # for the leader, if there is one
+        self._wake_leader()  # for the leader, if there is one
         for waiter in list(self._sleepers):
             self._wake(waiter)
 
@@ -389,7 +389,7 @@ class BlockingDriver:
             return self._seeds
         return dict.fromkeys((*self._options.seeds, *(node.address for node in ring.nodes)))
 
-    def _settle(self, me: Waiter | None) -> None:
+    def _deliver(self, me: Waiter | None) -> None:
         """Pass finished operations to their waiters and wake them."""
         for op in self.engine.take_completed():
             waiter: Waiter = op.waiter
@@ -399,15 +399,15 @@ class BlockingDriver:
 
     def _wake(self, waiter: Waiter) -> None:
         if waiter is self._leader:
-            self._ring_bell()
+            self._wake_leader()
         elif waiter in self._sleepers:
-            if waiter.bell.locked():
-                waiter.bell.release()
+            if waiter.signal.locked():
+                waiter.signal.release()
             del self._sleepers[waiter]  # last: if Ctrl-C comes before it, `_renew` wakes it again
 
-    def _ring_bell(self) -> None:
+    def _wake_leader(self) -> None:
         with suppress(BlockingIOError):  # a wakeup is already pending
-            self._bell.send(b"!")
+            self._wakeup_writer.send(b"!")
 
     def _leave(self, waiter: Waiter, abandoned: Iterable[Op]) -> bool:
         """Give up leadership, cancel abandoned operations and wake a successor."""
@@ -426,7 +426,7 @@ class BlockingDriver:
                 self._leader = None
             if self._leader is None:
                 if self.closed:
-                    self._shut()
+                    self._close_descriptors()
                 elif self._sleepers:
                     self._wake(next(iter(self._sleepers)))
             self._inside = False
@@ -442,7 +442,7 @@ class BlockingDriver:
     def _opened(self, address: str, descriptor: int) -> None:
         self._selector.register(descriptor, selectors.EVENT_READ, address)
         if self._leader is not None:
-            self._ring_bell()  # its select may not see the new descriptor
+            self._wake_leader()  # its select may not see the new descriptor
 
     def _closing(self, descriptor: int) -> None:
         self._selector.unregister(descriptor)
@@ -464,10 +464,10 @@ class BlockingDriver:
             if not self.closed:
                 self._enter()
                 self.engine.fail_all(now_ms(), _closed_meanwhile)
-                self._settle(None)
+                self._deliver(None)
                 self.closed = True  # only now: calls not yet failed must keep running
             if self._leader is None:
-                self._shut()
+                self._close_descriptors()
             self._inside = False
         finally:
             try:  # noqa: SIM105 - see `_leave`
@@ -475,17 +475,17 @@ class BlockingDriver:
             except RuntimeError:
                 pass
 
-    def _shut(self) -> None:
+    def _close_descriptors(self) -> None:
         """Close all descriptors once no thread is selecting. Idempotent."""
-        self._wires.drop()
+        self._sockets.drop()
         self._selector.close()
-        self._bell.close()
-        self._ear.close()
+        self._wakeup_writer.close()
+        self._wakeup_reader.close()
 
     def __del__(self) -> None:
         if not getattr(self, "closed", True) and self._forks == origin.ForkCounter.forks:
             origin.warn_unclosed(self, self.created_at)
-            self._shut()  # sends nothing; avoids a warning per socket
+            self._close_descriptors()  # sends nothing; avoids a warning per socket
 
 
 def _unfinished(waiter: Waiter) -> list[Op]:
@@ -502,7 +502,7 @@ def _unfinished(waiter: Waiter) -> list[Op]:
     return again
 
 
-def loosely(method: Callable[..., None]) -> Callable[..., None]:
+def weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     """Wrap a method in a weak reference, to avoid a reference cycle.
 
     Cycles are finalized in any order, so sockets could warn before their client closes them.
@@ -510,8 +510,8 @@ def loosely(method: Callable[..., None]) -> Callable[..., None]:
     weak = WeakMethod(method)
 
     def call(*args: Any) -> None:
-        if (found := weak()) is not None:
-            found(*args)
+        if (bound := weak()) is not None:
+            bound(*args)
 
     return call
 

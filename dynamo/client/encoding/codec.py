@@ -204,15 +204,15 @@ def _fitting(
         except values.NeedsType:
             data, exact = encode(_members_as_values(value)), True
         try:
-            found = _typed(decode(data), type_)
+            decoded = _typed(decode(data), type_)
         except Exception as error:
             raise TypeError(
-                f"this bucket holds {_said(type_)}, and this {type(value).__name__} does not fit: "
-                f"{error}"
+                f"this bucket holds {_type_name(type_)}, and this {type(value).__name__} "
+                f"does not fit: {error}"
             ) from error
-        if exact and found != value:
+        if exact and decoded != value:
             raise TypeError(
-                f"{_said(type_)}, the type of this bucket, does not declare this value's "
+                f"{_type_name(type_)}, the type of this bucket, does not declare this value's "
                 "Enum members: store their .value, or name their class in the type"
             )
         return data
@@ -233,7 +233,7 @@ def _members_as_values(value: Any) -> Any:
     return value
 
 
-def _said(type_: Any) -> str:
+def _type_name(type_: Any) -> str:
     return type_.__name__ if isinstance(type_, type) else str(type_)
 
 

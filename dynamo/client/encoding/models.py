@@ -103,5 +103,5 @@ def _converter(type_: Any) -> Models | None:
                 return Models(type_)
             with suppress(NameError, TypeError):
                 inner += get_type_hints(each).values()
-        types.extend(found for found in inner if found not in types)
+        types.extend(nested for nested in inner if nested not in types)
     return None

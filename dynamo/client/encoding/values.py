@@ -316,8 +316,8 @@ def _unext(code: int, view: memoryview) -> Any:
         return bytearray(data)
     if code == _TIME:
         text, _, name = data[1:].decode().partition("[")
-        found = time.fromisoformat(text).replace(fold=data[0])
-        return found.replace(tzinfo=_zone(name[:-1])) if name else found
+        parsed = time.fromisoformat(text).replace(fold=data[0])
+        return parsed.replace(tzinfo=_zone(name[:-1])) if name else parsed
     raise ValueError(f"extension {code} requires a newer version of dynamo")
 
 

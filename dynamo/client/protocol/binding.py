@@ -22,9 +22,9 @@ class Binding(RingConstraint):
 
     __slots__ = ()
 
-    def check(self, core: Any) -> None:
-        """Raise WrongRing if the client with this core has switched rings."""
-        engine = core.engine  # a fake client has none
+    def check(self, driver: Any) -> None:
+        """Raise WrongRing if the client with this driver has switched rings."""
+        engine = driver.engine  # a fake client has none
         if engine is not None and (error := self.error(engine.ring_id)):
             raise error
 
@@ -57,22 +57,22 @@ def _wrong_ring(ops: list[Op]) -> WrongRing | None:
     return max(errors, key=lambda error: error.maybe_applied) if errors else None
 
 
-class BoundCore:
-    """A client's core that applies a binding to every call, for the views of a session."""
+class BoundDriver:
+    """A client's driver that applies a binding to every call, for the views of a session."""
 
-    __slots__ = ("_binding", "core")
+    __slots__ = ("_binding", "driver")
 
-    def __init__(self, core: Any, binding: Binding) -> None:
-        self.core: Any = core.core if isinstance(core, BoundCore) else core
+    def __init__(self, driver: Any, binding: Binding) -> None:
+        self.driver: Any = driver.driver if isinstance(driver, BoundDriver) else driver
         self._binding = binding
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.core, name)
+        return getattr(self.driver, name)
 
     def run(self, flow: Generator[Op, Op, Any]) -> Any:
-        """Run a flow. The result is awaitable if the core's is."""
-        return self.core.run(self._binding.apply(flow))
+        """Run a flow. The result is awaitable if the driver's is."""
+        return self.driver.run(self._binding.apply(flow))
 
     def run_batch(self, flow: Generator[list[Op], list[Op], Any]) -> Any:
         """Run a batch flow, which reports WrongRing like any other failure."""
-        return self.core.run_batch(self._binding.apply(flow, interrupt=False))
+        return self.driver.run_batch(self._binding.apply(flow, interrupt=False))

@@ -47,47 +47,47 @@ class DirectReads:
             op.tries = needed + 2  # the direct read counts as one attempt
         extra = m.DIRECT
         for node in owners:
-            engine.hand(now_ms, op, node, extra)
+            engine.add_attempt(now_ms, op, node, extra)
             extra = m.DIRECT | m.BRIEF
         return True
 
-    def answered(self, now_ms: int, item: Attempt, answer: m.GetOk) -> None:
+    def on_response(self, now_ms: int, item: Attempt, response: m.GetOk) -> None:
         """Handle a replica's local result, or the result of a read that it coordinated."""
         op = item.op
         assert op is not None, "a direct read belongs to an operation"
-        if not answer.part:
+        if not response.part:
             self._fallbacks.spend()  # the node coordinated it, so the other requests were wasted
             op.coordinator = item.node.name
-            self._engine.end(now_ms, op, answer=answer)
+            self._engine.end(now_ms, op, response=response)
             return
         if not item.flags & m.BRIEF:
-            op.whole = answer
+            op.full_response = response
             op.coordinator = item.node.name
-        parts, whole = op.parts, op.whole
-        parts.append(answer)
-        if answer.part != parts[0].part or answer.check != parts[0].check:
+        parts, whole = op.parts, op.full_response
+        parts.append(response)
+        if response.part != parts[0].part or response.check != parts[0].check:
             self._fallbacks.spend()
-        elif whole is not None and len(parts) >= answer.part & 0xFF:
+        elif whole is not None and len(parts) >= response.part & 0xFF:
             acked = [name for part in parts for name in part.acked]
-            found = m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
-            self._engine.end(now_ms, op, answer=found)
+            combined = m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
+            self._engine.end(now_ms, op, response=combined)
             return
         elif op.open:
             return
         if all(other.flags for other in op.open):  # otherwise a node is already coordinating it
-            self._have_read(now_ms, op)
+            self._use_coordinator(now_ms, op)
 
     def rejected(self) -> None:
         """Record that an overloaded replica rejected its part of a read."""
         self._fallbacks.spend()
 
-    def _have_read(self, now_ms: int, op: Op) -> None:
+    def _use_coordinator(self, now_ms: int, op: Op) -> None:
         """Fall back to a read coordinated by a node."""
         for item in op.open:
             item.node.waiting.pop(item.req, None)
         op.open.clear()
         op.asked.clear()
         op.parts.clear()
-        op.whole = None
+        op.full_response = None
         op.sent = 0
         self._engine.route(now_ms, op, direct=False)

@@ -149,7 +149,7 @@ class RingDiscovery:
             if busy is not inturn:
                 self.probe(now_ms, busy)
 
-    def everyone(self) -> list[Node]:
+    def seeds_and_members(self) -> list[Node]:
         """The seeds and all members, including those that `via` excludes."""
         members = () if self.ring is None else self.ring.nodes
         known = [self.nodes.setdefault(node.address, node) for node in members]
@@ -162,13 +162,13 @@ class RingDiscovery:
         for node in self.nodes.values():
             node.reset()
 
-    def guide(self, since_ms: int) -> Node | None:
+    def responsive_seed(self, since_ms: int) -> Node | None:
         """A seed that has responded since then and listed nodes, none of which was reached."""
         if self.ring is None or self._via or any(node.reached for node in self.ring.nodes):
             return None
-        return next((seed for seed in self.seeds if seed.answered_ms >= since_ms), None)
+        return next((seed for seed in self.seeds if seed.responded_ms >= since_ms), None)
 
-    def outsiders(self) -> list[Node]:
+    def non_members(self) -> list[Node]:
         """Known nodes that the ring does not name: those that left it, and seeds elsewhere."""
         inside = dict.fromkeys(self.addresses())
         return [node for address, node in self.nodes.items() if address not in inside]

@@ -19,8 +19,9 @@ Routing. An operation goes to the first healthy replica in its key's preference 
 other replicas, then to any node. If one node is first in every list, reads are spread over all
 replicas instead (but see `recent_writes`). Quorum reads go to several replicas at once (see
 `direct_reads`). A node that has left the ring gets no new requests, and is forgotten when no
-response from it is outstanding (`let_go`). Nodes of another ring are avoided. If they have replaced
-the whole ring, all operations fail and the engine starts again with theirs (see `other_rings`).
+response from it is outstanding (`release`). Nodes of another ring are avoided. If they have
+replaced the whole ring, all operations fail and the engine starts again with theirs (see
+`other_rings`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -41,8 +42,8 @@ from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, RETRIES, Budget
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
-from dynamo.client.protocol.metrics import ANSWER_BITS, ClientMetrics
-from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Node, Op
+from dynamo.client.protocol.metrics import RESPONSE_BITS, ClientMetrics
+from dynamo.client.protocol.op import CLIENT, PAUSE, RESPONSES, Node, Op
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
@@ -72,7 +73,7 @@ class Engine(RequestRouter):
         via: str = "",
         max_in_flight: int = 10_000,
         max_queued_bytes: int = 64 << 20,
-        figures: ClientMetrics | None = None,
+        metrics: ClientMetrics | None = None,
         switch_ring: bool = True,
     ) -> None:
         super().__init__()
@@ -80,17 +81,17 @@ class Engine(RequestRouter):
         self.ring_id = RingId("", NO_TAG)
         self.switches = 0  # how often it has switched to a recreated ring
         self.completed: list[Op] = []
-        self.figures = figures or ClientMetrics()
-        self.stats = self.figures.events
-        self._took = self.figures.took
+        self.metrics = metrics or ClientMetrics()
+        self.stats = self.metrics.events
+        self._latencies = self.metrics.latencies
         self._rng = rng
         self._via = via
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
         self._outbox = Outbox()
-        self._finder = RingDiscovery(seeds, via, self._outbox)
-        self._nodes = self._finder.nodes
-        self._others = OtherRings([seed.address for seed in self._finder.seeds], switch_ring)
+        self._discovery = RingDiscovery(seeds, via, self._outbox)
+        self._nodes = self._discovery.nodes
+        self._others = OtherRings([seed.address for seed in self._discovery.seeds], switch_ring)
         self._ops: dict[Op, None] = {}
         self._parked: dict[Op, None] = {}  # until the ring is known
         self._put_ids = rng.getrandbits(64) << 64
@@ -98,7 +99,7 @@ class Engine(RequestRouter):
         self._direct = DirectReads(self)
         self._retries = Budget(*RETRIES)
         self._wheel = Wheel()
-        self._waits = Waits(self, self._finder, self._wheel, self._ops, via)
+        self._waits = Waits(self, self._discovery, self._wheel, self._ops, via)
         self._stalled_until_ms = 0
         self._submitted_ms = -1  # the ring's age is checked once per millisecond
         self._queues = Queues()
@@ -128,7 +129,7 @@ class Engine(RequestRouter):
         elif op.deadline_ms <= now_ms:
             self.end(now_ms, op, error=outcomes.late(op, now_ms))
         elif self.in_flight > self._max_in_flight or self.queued_bytes > self._max_queued_bytes:
-            self.end(now_ms, op, error=self._no_room(now_ms, op))
+            self.end(now_ms, op, error=self._limit_error(now_ms, op))
         else:
             if op.kind is m.Put and not op.put_id:
                 self._put_ids += 1
@@ -136,15 +137,15 @@ class Engine(RequestRouter):
             if self.ring is None:
                 self._parked[op] = None
                 self._wheel.add(op, op.deadline_ms)
-                self._finder.start(now_ms)
+                self._discovery.start(now_ms)
                 op.note(now_ms, CLIENT, "asks for the ring first")
             else:
                 self.route(now_ms, op)
                 if now_ms != self._submitted_ms:
                     self._submitted_ms = now_ms
-                    self._finder.refresh(now_ms, REFRESH_MS)
+                    self._discovery.refresh(now_ms, REFRESH_MS)
 
-    def _no_room(self, now_ms: int, op: Op) -> DynamoError:
+    def _limit_error(self, now_ms: int, op: Op) -> DynamoError:
         """The error for exceeding the client's limits. It is retryable only if waiting helps."""
         if self.ring is not None and (error := outcomes.impossible(op, self.ring, now_ms)):
             return error
@@ -212,14 +213,14 @@ class Engine(RequestRouter):
         first = node.refused(now_ms, why, gone)
         if not first and not node.avoided:
             node.failed(now_ms)
-            self._finder.refresh(now_ms)
+            self._discovery.refresh(now_ms)
         for message in messages:
             item = node.waiting.pop(message.req, None)
             if item is None:
                 continue
             op = item.op
             if op is None:
-                self._finder.unanswered(now_ms, node)
+                self._discovery.unanswered(now_ms, node)
                 continue
             op.open.remove(item)
             op.asked.remove(node)
@@ -228,11 +229,11 @@ class Engine(RequestRouter):
             if op.open:
                 continue  # another attempt is in flight
             if first:
-                self._rest_at(now_ms, op, node)
+                self._wait_for_node(now_ms, op, node)
             else:
                 self.route(now_ms, op)
-        if gone and self._parked and all(seed.unknown for seed in self._finder.seeds):
-            for op in [op for op in self._parked if not op.patient]:
+        if gone and self._parked and all(seed.unknown for seed in self._discovery.seeds):
+            for op in [op for op in self._parked if not op.waits_for_dns]:
                 self._expire(now_ms, op)
 
     # --- frames in ----------------------------------------------------------------------------
@@ -285,7 +286,7 @@ class Engine(RequestRouter):
             self._responses(now_ms, node, messages, tag)
 
     def _responses(self, now_ms: int, node: Node, messages: list[Any], tag: bytes) -> None:
-        node.answered(now_ms)
+        node.on_response(now_ms)
         for message in messages:
             item = node.waiting.pop(message.req, None)
             if item is None:
@@ -299,7 +300,7 @@ class Engine(RequestRouter):
                 continue
             op.open.remove(item)
             if op.kind is m.Wait:
-                self._waits.answered(now_ms, op, message)
+                self._waits.on_response(now_ms, op, message)
                 continue
             node.latency_ms += (took_ms - node.latency_ms) / 8
             if type(message) is m.Failed:
@@ -308,26 +309,26 @@ class Engine(RequestRouter):
                     if item.flags:
                         self._direct.rejected()
                 self._refused(now_ms, op, node, message)
-            elif isinstance(message, ANSWERS[op.kind]):
+            elif isinstance(message, RESPONSES[op.kind]):
                 if item.flags:
-                    self._direct.answered(now_ms, item, message)  # type: ignore[arg-type]
+                    self._direct.on_response(now_ms, item, message)  # type: ignore[arg-type]
                 else:
                     op.coordinator = node.name
-                    self.end(now_ms, op, answer=message)
+                    self.end(now_ms, op, response=message)
             else:
                 self.stats["malformed"] += 1
                 op.uncertain = op.uncertain or op.kind is m.Put
-                self._again(now_ms, op, 0)
+                self._retry(now_ms, op, 0)
 
     def _refused(self, now_ms: int, op: Op, node: Node, failed: m.Failed) -> None:
         op.note(now_ms, node.name, f"refuses: {failed.text}")
         if outcomes.lacks_groups(op, failed) and self._has_alternative(op, node):
             op.tries += 1  # the node may be locked out, which only the others know
-            self._finder.refresh(now_ms)
+            self._discovery.refresh(now_ms)
             if not op.open:
                 self.route(now_ms, op, direct=False)
             return
-        if outcomes.tells_more(failed, op.failure):
+        if outcomes.is_more_informative(failed, op.failure):
             op.failure = (node, failed)
         if failed.maybe_applied:
             op.uncertain = True
@@ -343,12 +344,12 @@ class Engine(RequestRouter):
             op.asked.remove(node)  # not counted as an attempt: common while a ring starts
             if failed.code == m.NOT_A_MEMBER:
                 node.outside(now_ms)
-                self._finder.refresh(now_ms)
+                self._discovery.refresh(now_ms)
             else:
                 node.failed(now_ms)
-        elif failed.code == m.OVERLOADED and op.slot is not None:
+        elif failed.code == m.OVERLOADED and op.batch_entry is not None:
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
-        self._again(now_ms, op, failed.retry_after_ms)
+        self._retry(now_ms, op, failed.retry_after_ms)
 
     def _has_alternative(self, op: Op, node: Node) -> bool:
         """Whether a replica may be left that the operation can use instead of this node."""
@@ -356,19 +357,19 @@ class Engine(RequestRouter):
         is_free = not (op.pin or self._via) and op.asked.count(node) == 1
         return is_free and ring is not None and len(op.asked) <= ring.n
 
-    def _again(self, now_ms: int, op: Op, at_least_ms: int) -> None:
+    def _retry(self, now_ms: int, op: Op, at_least_ms: int) -> None:
         """Retry on another node after a backoff, unless an attempt is open or none is left."""
         if op.open:
             return
         step = min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
         due_ms = now_ms + max(at_least_ms, int(step * self._rng.uniform(0.5, 1.0)), 1)
         over = len(op.asked) >= op.tries or due_ms >= op.deadline_ms
-        if over or (at_least_ms and op.slot is None and self._spare()):
+        if over or (at_least_ms and op.batch_entry is None and self._skips_retry()):
             self._expire(now_ms, op)
         else:
             self._wheel.add(op, due_ms)
 
-    def _spare(self) -> bool:
+    def _skips_retry(self) -> bool:
         """Whether to skip a retry because the retry budget is exhausted."""
         self.stats["retries_spared"] += (spared := not self._retries.spend())
         return spared
@@ -381,7 +382,7 @@ class Engine(RequestRouter):
         others.report(now_ms, node, ring)
         node.outside(now_ms)
         self._responses(now_ms, node, [x for x in responses if type(x) is m.Failed], b"")
-        everyone = self._finder.everyone()
+        everyone = self._discovery.seeds_and_members()
         is_due = others.start_round(now_ms)
         is_gone = others.is_gone(now_ms, [each.address for each in everyone])
         obstacle = others.obstacle(now_ms, self.ring_id.name)
@@ -391,7 +392,7 @@ class Engine(RequestRouter):
             return
         if is_due:
             for each in everyone:
-                self._finder.probe(now_ms, each)
+                self._discovery.probe(now_ms, each)
         if is_gone:
             # A later request may still be rejected, which would show that it had no effect.
             req = max((response.req for response in responses), default=0)
@@ -405,8 +406,8 @@ class Engine(RequestRouter):
         self.ring, self.ring_id = None, ring
         self.switches += 1
         self._others = OtherRings(self._others.seeds, switches=True)
-        self._finder.reset()
-        self._finder.start(now_ms)
+        self._discovery.reset()
+        self._discovery.start(now_ms)
 
     def _is_excluded(self, now_ms: int, op: Op) -> bool:
         """Fail an operation that is bound to another ring, and return whether it was."""
@@ -429,7 +430,7 @@ class Engine(RequestRouter):
             node.waiting.pop(item.req, None)
             op = item.op
             if op is None:
-                self._finder.unanswered(now_ms, node)
+                self._discovery.unanswered(now_ms, node)
                 continue
             if op.done:
                 continue  # finished by the loss of an earlier attempt
@@ -443,7 +444,7 @@ class Engine(RequestRouter):
                 self._expire(now_ms, op)
             else:
                 self.route(now_ms, op)
-        self._finder.refresh(now_ms)
+        self._discovery.refresh(now_ms)
 
     def denied(self, now_ms: int, address: str) -> None:
         """Report that the node rejected this client's access key."""
@@ -456,34 +457,34 @@ class Engine(RequestRouter):
         if (node := self._nodes.get(address)) is None:
             return
         if not node.connected():
-            self._finder.probe(now_ms, node)
-        for op in list(node.resting):
+            self._discovery.probe(now_ms, node)
+        for op in list(node.blocked_ops):
             self.route(now_ms, op)
         ring = self.ring
         seeking = self._parked if ring is None else self.in_flight and node not in ring.nodes
         if seeking and not node.waiting:
-            self._finder.ask(now_ms, node)
+            self._discovery.ask(now_ms, node)
 
     def addresses(self) -> list[str]:
         """Every node that may be needed: the members, or the seeds while there is no ring."""
-        return self._finder.addresses()
+        return self._discovery.addresses()
 
     def add_seeds(self, addresses: Iterable[str]) -> None:
         """Add addresses to ask for the ring when no known member responds."""
-        self._finder.add_seeds(addresses)
+        self._discovery.add_seeds(addresses)
 
     def silent(self, since_ms: int) -> list[str]:
         """The addresses of nodes that have not responded to any request since `since_ms`."""
         return [a for a, node in self._nodes.items() if 0 <= node.silent_ms <= since_ms]
 
-    def let_go(self, address: str) -> bool:
+    def release(self, address: str) -> bool:
         """Forget a node that is no longer needed. Return False while a request waits for it."""
         node = self._nodes.get(address)
         if node is None:
             return True
-        if node.resting or any(item.op is not None for item in node.waiting.values()):
+        if node.blocked_ops or any(item.op is not None for item in node.waiting.values()):
             return False
-        self._finder.forget(node)
+        self._discovery.forget(node)
         return True
 
     # --- time ---------------------------------------------------------------------------------
@@ -491,7 +492,7 @@ class Engine(RequestRouter):
     def next_due_ms(self) -> int:
         """When `tick` must run next, or `NEVER_MS`."""
         due_ms = self._wheel.next_ms()
-        return due_ms if due_ms < self._finder.due_ms else self._finder.due_ms
+        return due_ms if due_ms < self._discovery.due_ms else self._discovery.due_ms
 
     def stalled(self, now_ms: int, due_ms: int) -> None:
         """Record that the driver should have run at `due_ms`, so that timeouts name the cause."""
@@ -505,12 +506,12 @@ class Engine(RequestRouter):
         """Run due retries, hedged reads and timeouts."""
         for op in self._wheel.due(now_ms):
             self._wake(now_ms, op)
-        if self._finder.due_ms <= now_ms:
-            self._finder.due_ms = NEVER_MS
+        if self._discovery.due_ms <= now_ms:
+            self._discovery.due_ms = NEVER_MS
             if self._parked:
-                self._finder.ask(now_ms)
+                self._discovery.ask(now_ms)
         if self.in_flight:
-            self._finder.refresh(now_ms, REFRESH_MS)
+            self._discovery.refresh(now_ms, REFRESH_MS)
 
     def _wake(self, now_ms: int, op: Op) -> None:
         if op.kind == PAUSE:
@@ -523,11 +524,11 @@ class Engine(RequestRouter):
             self._wheel.add(op, op.deadline_ms)
         elif not op.open:
             self.route(now_ms, op)
-        elif now_ms < op.patience_ms:
+        elif now_ms < op.retry_at_ms:
             self._hedge(now_ms, op)
-            self._wheel.add(op, op.patience_ms)
+            self._wheel.add(op, op.retry_at_ms)
         else:
-            self._silent(now_ms, op)
+            self._attempt_timed_out(now_ms, op)
 
     def _hedge(self, now_ms: int, op: Op) -> None:
         """Ask one more node for a slow read, if the budget allows and there is another."""
@@ -538,49 +539,51 @@ class Engine(RequestRouter):
             self._hedges.spend()
             self.stats["hedges"] += 1
             op.note(now_ms, op.open[0].node.shown, "takes longer than usual")
-            self.hand(now_ms, op, node)
+            self.add_attempt(now_ms, op, node)
 
-    def _silent(self, now_ms: int, op: Op) -> None:
+    def _attempt_timed_out(self, now_ms: int, op: Op) -> None:
         """Handle a timed-out attempt: avoid the node, and retry if attempts remain."""
-        alive = all(item.node.answered_ms > item.sent_ms for item in op.open)
+        alive = all(item.node.responded_ms > item.sent_ms for item in op.open)
         for item in op.open:
             op.note(now_ms, item.node.shown, "is silent")
-            if item.sent and item.node.answered_ms <= item.sent_ms and not item.node.avoided:
+            if item.sent and item.node.responded_ms <= item.sent_ms and not item.node.avoided:
                 item.node.silent(now_ms)
-                self._finder.refresh(now_ms)
-        if len(op.asked) < op.tries and not (alive and self._spare()):
+                self._discovery.refresh(now_ms)
+        if len(op.asked) < op.tries and not (alive and self._skips_retry()):
             self.route(now_ms, op)
         else:
             self._wheel.add(op, op.deadline_ms)
 
     def _expire(self, now_ms: int, op: Op) -> None:
-        nodes = self._finder.seeds if self.ring is None else self.ring.nodes
+        nodes = self._discovery.seeds if self.ring is None else self.ring.nodes
         if op.pin or self._via:
             nodes = [node for node in self._nodes.values() if node.note != "not tried"]
-        why = outcomes.expired(op, now_ms, self.ring, nodes, self._finder.guide(op.started_ms))
+        why = outcomes.expired(
+            op, now_ms, self.ring, nodes, self._discovery.responsive_seed(op.started_ms)
+        )
         error = self._others.adapt_error(now_ms, op, why, self.ring_id.name, self._via)
         self.end(now_ms, op, error=error)
 
     def end(
-        self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
+        self, now_ms: int, op: Op, response: Message | None = None, error: DynamoError | None = None
     ) -> None:
         assert not op.done  # CL1
         if op.kind is m.Put:
             if op.open:
                 op.uncertain = op.maybe_applied
             # Following a rejected put would send even more requests to an overloaded primary.
-            if answer is not None or op.uncertain:
+            if response is not None or op.uncertain:
                 self._written.add(op.key, now_ms)
-        if op.binding is not None and answer is not None:
+        if op.binding is not None and response is not None:
             op.binding.bind(self.ring_id)
         op.done = True
-        op.answer = answer
+        op.answer = response
         op.error = error
         op.ended_ms = now_ms
         del self._ops[op]
         if self._parked:
             self._parked.pop(op, None)
-        if op.resting_at is not None:
+        if op.blocked_on is not None:
             op.stop_waiting()
         if op.open:
             for item in op.open:
@@ -591,28 +594,28 @@ class Engine(RequestRouter):
             return
         self.in_flight -= 1
         self.queued_bytes -= op.size
-        if op.place is not None and (following := self._queues.ended(op)) is not None:
+        if op.ticket is not None and (following := self._queues.ended(op)) is not None:
             self._admitted.append(following)
             if len(self._admitted) == 1:  # otherwise an outer call is already in this loop
                 while self._admitted:
                     self.route(now_ms, self._admitted[0])
                     self._admitted.pop(0)
-        if answer is not None:
-            self._took[now_ms - op.started_ms << ANSWER_BITS | NUMBERS[type(answer)]] += 1
+        if response is not None:
+            self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
         elif error is not None:
-            self.figures.failed(op, error)
+            self.metrics.failed(op, error)
 
     # --- routing ------------------------------------------------------------------------------
 
     def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
-        if op.resting_at is not None:
+        if op.blocked_on is not None:
             op.stop_waiting()
         if op.kind is m.Wait:
             self._waits.route(now_ms, op)
             return
         if op.partition < 0 and not self._admit(now_ms, op):
             return
-        if op.place is not None and not self._queues.admits(op):
+        if op.ticket is not None and not self._queues.admits(op):
             self._wheel.add(op, op.started_ms + (op.deadline_ms - op.started_ms) // 2)
             op.note(now_ms, CLIENT, "waits for its other calls on the key")
             return
@@ -622,20 +625,20 @@ class Engine(RequestRouter):
             self.end(now_ms, op, error=error)
             return
         if node.blocked_ms > now_ms:
-            self._rest_at(now_ms, op, node)
+            self._wait_for_node(now_ms, op, node)
             return
         if op.sent:
             self.stats["retries"] += 1
         direct = direct and op.kind is m.Get and not (op.sent or self._via)
         if not (direct and self._direct.ask(now_ms, op)):
-            self.hand(now_ms, op, node)
+            self.add_attempt(now_ms, op, node)
         asked = len(op.asked)
         due_ms = op.deadline_ms
         if asked < op.tries:
-            due_ms = now_ms + node.patience_ms(
+            due_ms = now_ms + node.attempt_timeout_ms(
                 due_ms - now_ms, op.tries - asked + 1, bool(self._via)
             )
-        op.patience_ms = due_ms
+        op.retry_at_ms = due_ms
         if op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self._hedges.asked += 1
             slow_ms = now_ms + max(HEDGE_MS_MIN, int(HEDGE_LATENCIES * node.latency_ms))
@@ -643,7 +646,7 @@ class Engine(RequestRouter):
                 due_ms = slow_ms
         self._wheel.add(op, due_ms)
 
-    def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
+    def add_attempt(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
         op.pinned_address = node.address
         op.asked_ms = now_ms
         op.open.append(self._outbox.add(op, node, flags))
@@ -673,7 +676,7 @@ class Engine(RequestRouter):
             # Nodes remember put ids for twice the longest deadline: no retry may come later.
             if op.deadline_ms > op.started_ms + ring.timeout_ms_max:
                 op.deadline_ms = op.started_ms + ring.timeout_ms_max
-        elif op.place is None:  # `modify` reads from the node that will check its write
+        elif op.ticket is None:  # `modify` reads from the node that will check its write
             op.spread = not self._written.has(op.key, now_ms)
         return True
 
@@ -690,35 +693,36 @@ class Engine(RequestRouter):
                 if not op.asked or node not in op.asked:
                     return node
             elif node.probe_ms <= now_ms:
-                self._finder.probe(now_ms, node)
-        return ring.beyond(op.partition, op.asked)
+                self._discovery.probe(now_ms, node)
+        return ring.last_resort(op.partition, op.asked)
 
-    def _rest_at(self, now_ms: int, op: Op, node: Node) -> None:
-        op.stop_waiting()  # it rests at one node only: another would send what is over
-        op.resting_at = node
-        node.resting[op] = None
-        self._finder.refresh(now_ms, REFRESH_MS)
+    def _wait_for_node(self, now_ms: int, op: Op, node: Node) -> None:
+        op.stop_waiting()  # otherwise the first node could send it after it has finished
+        op.blocked_on = node
+        node.blocked_ops[op] = None
+        self._discovery.refresh(now_ms, REFRESH_MS)
         self._wheel.add(op, max(node.blocked_ms, now_ms + 1))
 
     def _learn(self, now_ms: int, node: Node, message: Message, tag: bytes) -> None:
         """Process a RING response. The first one releases the parked operations."""
-        self._took = self.figures.thin()  # here, as such an answer comes about once a second
+        # Compacted here, because such a response comes about once a second.
+        self._latencies = self.metrics.compact()
         try:
-            if not self._finder.learn(now_ms, node, message):
+            if not self._discovery.learn(now_ms, node, message):
                 return
         except Malformed:
             self.stats["malformed"] += 1
             return
         if self.ring is None and isinstance(message, m.RingIs):
             self.ring_id = RingId(message.cluster, tag or self.tag)
-        self.ring = self._finder.ring
+        self.ring = self._discovery.ring
         parked, self._parked = self._parked, {}
         for op in parked:
             self.route(now_ms, op)
-        for node in self._finder.outsiders():
-            for op in list(node.resting):
+        for node in self._discovery.non_members():
+            for op in list(node.blocked_ops):
                 self.route(now_ms, op)  # do not wait for a node that has left
-            self.let_go(node.address)
+            self.release(node.address)
 
 
 def _is_overwrite(op: Op) -> bool:

@@ -17,7 +17,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS
 
 # The request kind and outcome for each response type.
-ANSWERS = {
+OUTCOMES = {
     NUMBERS[m.GetOk]: ("get", "ok"),
     NUMBERS[m.PutOk]: ("put", "ok"),
     NUMBERS[m.Conflict]: ("put", "conflict"),
@@ -27,9 +27,9 @@ ANSWERS = {
 KINDS: dict[type[m.Message], str] = {m.Get: "get", m.Put: "put", m.Scan: "scan", m.Range: "range"}
 # The upper bounds of the histogram buckets in ms, the same as on the nodes.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
-ANSWER_BITS = 8  # a key of `took` is the latency in ms << ANSWER_BITS | response type
+RESPONSE_BITS = 8  # a key of `latencies` is the latency in ms << ANSWER_BITS | response type
 # Beyond this many entries, long latencies are rounded to their leading bits.
-TOOK_MAX, LEADING_BITS = 2_000, 6
+LATENCIES_MAX, LEADING_BITS = 2_000, 6
 EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed")
 
 
@@ -40,10 +40,10 @@ class ClientMetrics:
     released.
     """
 
-    __slots__ = ("conflicts", "events", "failures", "maybe_applied", "merges", "took")
+    __slots__ = ("conflicts", "events", "failures", "latencies", "maybe_applied", "merges")
 
     def __init__(self) -> None:
-        self.took: defaultdict[int, int] = defaultdict(int)
+        self.latencies: defaultdict[int, int] = defaultdict(int)
         self.failures: dict[tuple[str, str], int] = {}
         self.maybe_applied = 0
         self.events = dict.fromkeys(EVENTS, 0)
@@ -60,49 +60,51 @@ class ClientMetrics:
     def ended(self, op: Op) -> None:
         """Count a finished operation. The engine inlines this for speed."""
         if op.answer is not None:
-            self.took[op.ended_ms - op.started_ms << ANSWER_BITS | NUMBERS[type(op.answer)]] += 1
+            self.latencies[
+                op.ended_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(op.answer)]
+            ] += 1
         elif op.error is not None:
             self.failed(op, op.error)
 
-    def thin(self) -> defaultdict[int, int]:
+    def compact(self) -> defaultdict[int, int]:
         """Merge similar latencies if there are too many, and return the dictionary to count in.
 
         Buckets and sums must never decrease, so a latency stays in its bucket, and the time rounded
         off is kept under the negated type. The dictionary is replaced because other threads may be
         reading it.
         """
-        if len(self.took) > TOOK_MAX:
+        if len(self.latencies) > LATENCIES_MAX:
             thinned: defaultdict[int, int] = defaultdict(int)
-            for key, count in self.took.items():
-                ms, kind = key >> ANSWER_BITS, key & (1 << ANSWER_BITS) - 1
+            for key, count in self.latencies.items():
+                ms, kind = key >> RESPONSE_BITS, key & (1 << RESPONSE_BITS) - 1
                 if key < 0:
                     thinned[key] += count
                     continue
                 short_ms = _shortened(ms)
-                thinned[short_ms << ANSWER_BITS | kind] += count
+                thinned[short_ms << RESPONSE_BITS | kind] += count
                 thinned[-kind] += (ms - short_ms) * count
-            self.took = thinned
-        return self.took
+            self.latencies = thinned
+        return self.latencies
 
-    def metrics(self, engine: RequestRouter | None) -> dict[str, Any]:
-        """Return all metrics as plain data; see `View.metrics`."""
+    def snapshot(self, engine: RequestRouter | None) -> dict[str, Any]:
+        """Return all metrics as plain data; see `View.snapshot`."""
         kinds = KINDS.values()
         requests: dict[str, dict[str, int]] = {kind: {"ok": 0} for kind in kinds}
-        took: dict[str, Counter[int]] = {kind: Counter() for kind in kinds}
+        latencies: dict[str, Counter[int]] = {kind: Counter() for kind in kinds}
         cut_ms: Counter[str] = Counter()
-        for key, count in self.took.copy().items():
+        for key, count in self.latencies.copy().items():
             if key < 0:
-                cut_ms[ANSWERS.get(-key, ("",))[0]] += count
-            elif answer := ANSWERS.get(key & (1 << ANSWER_BITS) - 1):
-                kind, outcome = answer
+                cut_ms[OUTCOMES.get(-key, ("",))[0]] += count
+            elif labels := OUTCOMES.get(key & (1 << RESPONSE_BITS) - 1):
+                kind, outcome = labels
                 requests[kind][outcome] = requests[kind].get(outcome, 0) + count
-                took[kind][key >> ANSWER_BITS] += count
+                latencies[kind][key >> RESPONSE_BITS] += count
         for (kind, outcome), count in self.failures.copy().items():
             requests[kind][outcome] = count
         nodes = engine.ring.nodes if engine is not None and engine.ring is not None else ()
         return {
             "requests": requests,
-            "latency": {kind: _latency(found, cut_ms[kind]) for kind, found in took.items()},
+            "latency": {kind: _latency(counts, cut_ms[kind]) for kind, counts in latencies.items()},
             "maybe_applied": self.maybe_applied,
             "conflicts": self.conflicts,
             "merges": self.merges,
@@ -120,25 +122,25 @@ def _shortened(ms: int) -> int:
     return max(ms >> spare << spare, below_ms + 1)
 
 
-def _latency(took: Counter[int], cut_ms: int) -> dict[str, Any]:
+def _latency(latencies: Counter[int], cut_ms: int) -> dict[str, Any]:
     """Summarize response counts by latency. The buckets are cumulative."""
-    total = took.total()
+    total = latencies.total()
     return {
         "count": total,
-        "sum": (sum(ms * count for ms, count in took.items()) + cut_ms) / 1000,
-        "p50": _quantile(took, total // 2) / 1000,
-        "p99": _quantile(took, total * 99 // 100) / 1000,
-        "max": max(took, default=0) / 1000,
+        "sum": (sum(ms * count for ms, count in latencies.items()) + cut_ms) / 1000,
+        "p50": _quantile(latencies, total // 2) / 1000,
+        "p99": _quantile(latencies, total * 99 // 100) / 1000,
+        "max": max(latencies, default=0) / 1000,
         "buckets": [
-            [bound_ms / 1000, sum(count for ms, count in took.items() if ms <= bound_ms)]
+            [bound_ms / 1000, sum(count for ms, count in latencies.items() if ms <= bound_ms)]
             for bound_ms in BOUNDS_MS
         ],
     }
 
 
-def _quantile(took: Counter[int], rank: int) -> int:
+def _quantile(latencies: Counter[int], rank: int) -> int:
     """The latency in ms at this rank, counted from the fastest response."""
-    for ms, count in sorted(took.items()):
+    for ms, count in sorted(latencies.items()):
         rank -= count
         if rank < 0:
             return ms

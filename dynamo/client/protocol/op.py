@@ -29,7 +29,7 @@ PAUSE = Message  # a kind that is never sent: it ends at its deadline, and a flo
 RING_TIMEOUT_MS = 1_000
 # Subtracted from a request's timeout, so that the coordinator's timeout report arrives before the
 # client gives up. It is at most a tenth of the timeout.
-ACCOUNT_MS = 50
+REPORT_MARGIN_MS = 50
 PROBE_MS_MIN = 100
 PROBE_MS_MAX = 4_000
 BLOCK_MS_MAX = 64
@@ -39,7 +39,7 @@ GRACE_MS = 150
 OUTSIDE_MS = 1_000
 
 # The valid response types for each request type.
-ANSWERS = {
+RESPONSES = {
     m.Put: (m.PutOk, m.Conflict),
     m.Get: (m.GetOk,),
     m.Ring: (m.RingIs,),
@@ -70,7 +70,9 @@ class Op:
         "answer",
         "asked",
         "asked_ms",
+        "batch_entry",
         "binding",
+        "blocked_on",
         "context",
         "coordinator",
         "deadline_ms",
@@ -79,6 +81,7 @@ class Op:
         "ended_ms",
         "error",
         "failure",
+        "full_response",
         "key",
         "kind",
         "mode",
@@ -88,25 +91,22 @@ class Op:
         "params",
         "partition",
         "parts",
-        "patience_ms",
         "pin",
         "pinned_address",
-        "place",
         "put_id",
-        "resting_at",
+        "retry_at_ms",
         "sent",
         "size",
-        "slot",
         "spread",
         "stalled_ms",
         "started_ms",
+        "ticket",
         "tries",
         "uncertain",
         "waiter",
-        "whole",
     )
 
-    patient = False  # whether it also waits for hosts whose names do not exist yet
+    waits_for_dns = False  # whether it also waits for hosts whose names do not exist yet
     relayable = False  # whether it goes to the client's `via` node rather than to `pin`
 
     def __init__(
@@ -141,27 +141,27 @@ class Op:
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
         self.put_id = b""
-        self.started_ms = self.due_ms = self.patience_ms = self.ended_ms = 0
+        self.started_ms = self.due_ms = self.retry_at_ms = self.ended_ms = 0
         self.stalled_ms = 0  # how long the driver was kept from running
         self.asked_ms = 0  # when the latest attempt was queued
         self.sent = 0  # the number of attempts sent
         self.uncertain = False  # an attempt may have been applied, and will get no response
         self.done = False
-        self.answer: Any = None  # a type in `ANSWERS`, or None
+        self.answer: Any = None  # a type in `RESPONSES`, or None
         self.error: DynamoError | None = None
         self.coordinator = ""
         self.failure: tuple[Node, m.Failed] | None = None  # the failure to report
         self.asked: list[Node] = []
         self.open: list[Attempt] = []
-        self.resting_at: Node | None = None
+        self.blocked_on: Node | None = None
         # For a direct read: the replicas' responses, and the one that has the values.
         self.parts: list[m.GetOk] = []
-        self.whole: m.GetOk | None = None
+        self.full_response: m.GetOk | None = None
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
-        self.place: QueueTicket | None = None  # its call's place in the key's queue
+        self.ticket: QueueTicket | None = None  # its call's place in the key's queue
         self.binding: RingConstraint | None = None  # restricts it to one ring
         self.waiter: Any = None  # the driver's
-        self.slot: Any = None  # the flow's
+        self.batch_entry: Any = None  # the flow's
 
     def __repr__(self) -> str:
         state = "done" if self.done else f"{len(self.open)} open"
@@ -172,17 +172,17 @@ class Op:
         self.uncertain = self.kind is m.Put and (self.uncertain or self.sent > 0)
         self.done = False
         self.partition = -1
-        self.failure = self.resting_at = None
+        self.failure = self.blocked_on = None
         self.parts = []
-        self.whole = None
+        self.full_response = None
         self.asked = []
         self.open = []
 
     def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
-        if self.resting_at is not None:
-            self.resting_at.resting.pop(self, None)
-            self.resting_at = None
+        if self.blocked_on is not None:
+            self.blocked_on.blocked_ops.pop(self, None)
+            self.blocked_on = None
 
     def note(self, now_ms: int, who: str, what: str) -> None:
         """Record a step, if the call is being traced."""
@@ -217,12 +217,12 @@ class Op:
         )
 
 
-class Patient(Op):
+class StartupOp(Op):
     """An operation that keeps waiting while no seed's host name resolves."""
 
     __slots__ = ()
 
-    patient = True
+    waits_for_dns = True
 
 
 class Relayable(Op):
@@ -258,7 +258,7 @@ class Attempt:
         attempt = 0 if first else op.sent
         op.sent += 1
         left_ms = op.deadline_ms - now_ms
-        left_ms -= ACCOUNT_MS if left_ms >= 10 * ACCOUNT_MS else left_ms // 10
+        left_ms -= REPORT_MARGIN_MS if left_ms >= 10 * REPORT_MARGIN_MS else left_ms // 10
         if left_ms > timeout_ms_max:
             left_ms = timeout_ms_max
         if left_ms < 1:
@@ -289,9 +289,9 @@ class Node:
 
     __slots__ = (
         "address",
-        "answered_ms",
         "avoided",
         "blocked_ms",
+        "blocked_ops",
         "cause",
         "denied",
         "failures",
@@ -305,7 +305,7 @@ class Node:
         "probe_req",
         "reached",
         "refused_ms",
-        "resting",
+        "responded_ms",
         "round_trip_ms",
         "silent_ms",
         "unknown",
@@ -317,7 +317,7 @@ class Node:
         self.name = name
         self.outbox: list[Attempt] = []
         self.waiting: dict[int, Attempt] = {}  # by request number
-        self.resting: dict[Op, None] = {}  # operations that wait for this node to be reachable
+        self.blocked_ops: dict[Op, None] = {}  # operations that wait for this node to be reachable
         self.latency_ms = 1.0  # moving average
         self.round_trip_ms = 0  # the shortest response time so far, or 0
         self.failures = 0  # in a row
@@ -328,7 +328,7 @@ class Node:
         self.reached = False  # it has been connected at least once
         self.blocked_ms = 0  # no send is attempted before this time
         self.refused_ms = -1  # the first failed send since it was last reachable
-        self.answered_ms = -1
+        self.responded_ms = -1
         self.silent_ms = -1  # since when it has accepted requests without responding
         self.outside_ms = 0  # treated as a non-member until this time
         self.denied = False  # it rejected this client's access key
@@ -345,7 +345,7 @@ class Node:
         """The node's name, or its address if the name is not known yet."""
         return self.name or self.address
 
-    def patience_ms(self, left_ms: int, tries: int, is_pinned: bool) -> int:
+    def attempt_timeout_ms(self, left_ms: int, tries: int, is_pinned: bool) -> int:
         """How long to wait for a response when this much time and these attempts are left.
 
         A distant coordinator gets time for its own round trip to a replica, but no more than two
@@ -373,9 +373,9 @@ class Node:
         if self.silent_ms < 0:
             self.silent_ms = now_ms
 
-    def answered(self, now_ms: int) -> None:
+    def on_response(self, now_ms: int) -> None:
         """Record a response."""
-        self.answered_ms = now_ms
+        self.responded_ms = now_ms
         self.silent_ms = -1
         if self.failures and now_ms >= self.outside_ms:
             self.alive()

@@ -133,7 +133,7 @@ def lacks_groups(op: Op, failed: m.Failed) -> bool:
 
 
 def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoError:
-    """The error for a FAILED answer."""
+    """The error for a FAILED response."""
     code, text = failed.code, failed.text
     if code == m.INVALID:
         if lacks_groups(op, failed):
@@ -177,9 +177,9 @@ def _timeout(op: Op, now_ms: int, node: Node, failed: m.Failed) -> errors.Quorum
 
 
 def expired(
-    op: Op, now_ms: int, ring: Ring | None, nodes: Iterable[Node], guide: Node | None = None
+    op: Op, now_ms: int, ring: Ring | None, nodes: Iterable[Node], seed: Node | None = None
 ) -> errors.DynamoError:
-    """The error for an operation that ran out of time or attempts. `guide`: see `unreachable`."""
+    """The error for an operation that ran out of time or attempts. `seed`: see `unreachable`."""
     stalled = op.stalled_ms >= max(STALLED_MS_MIN, (op.deadline_ms - op.started_ms) // 2)
     if op.failure is not None:
         node, failed = op.failure
@@ -188,7 +188,7 @@ def expired(
     if stalled:
         return _stalled(op, now_ms)
     if op.sent == 0 and not op.maybe_applied:
-        return unreachable(op, now_ms, nodes, guide)
+        return unreachable(op, now_ms, nodes, seed)
     asked = list(dict.fromkeys(node.shown for node in op.asked))
     return errors.QuorumTimeout(
         f"{_subject(op)} got no response in {now_ms - op.started_ms:,} ms "
@@ -201,9 +201,9 @@ def expired(
 
 
 def unreachable(
-    op: Op, now_ms: int, nodes: Iterable[Node], guide: Node | None = None
+    op: Op, now_ms: int, nodes: Iterable[Node], seed: Node | None = None
 ) -> errors.DynamoError:
-    """The error when no node could be reached. `guide` is a seed that listed these nodes."""
+    """The error when no node could be reached. `seed` is a seed that listed these nodes."""
     nodes = list(nodes)
     refusing = [node.shown for node in nodes if node.denied]
     if refusing:
@@ -218,10 +218,10 @@ def unreachable(
         "Check that the nodes are running and that these are their client ports. If the ring "
         "requires authentication, pass key=FILE or set DYNAMO_KEY"
     )
-    if guide is not None:
+    if seed is not None:
         hint = (
-            f"{guide.address} responds, but the addresses it lists do not. If it is a tunnel or a "
-            f"port-forward, route all requests through it: add via={guide.address}"
+            f"{seed.address} responds, but the addresses it lists do not. If it is a tunnel or a "
+            f"port-forward, route all requests through it: add via={seed.address}"
         )
     elif any(node.cause.startswith(NO_SOCKET) for node in nodes):
         hint = "This process could not open a socket. Check the address and `ulimit -n`"
@@ -272,7 +272,7 @@ def switched(op: Op, now_ms: int, ring: RingId) -> errors.WrongRing:
     return error
 
 
-def tells_more(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
+def is_more_informative(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
     """Whether a failure is more informative than the one recorded so far.
 
     Among timeouts, the one with the most responses wins. A node that is not ready or not a member

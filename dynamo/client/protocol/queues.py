@@ -24,8 +24,8 @@ class Queues:
 
     def admits(self, op: Op) -> bool:
         """Whether an operation may be sent now. A waiting one is admitted on its second check."""
-        place = op.place
-        if place is None or place.begun:
+        ticket = op.ticket
+        if ticket is None or ticket.begun:
             return True
         key = op.key
         if key in self._turns:
@@ -34,18 +34,18 @@ class Queues:
                 waiting[op] = None
                 return False
             self._stop_waiting(op)
-        self._turns[key] = place
-        place.begun = True
+        self._turns[key] = ticket
+        ticket.begun = True
         return True
 
     def ended(self, op: Op) -> Op | None:
         """Record a finished operation. If that ends its call, return the next one to send."""
-        key, answer = op.key, op.answer
-        if self._turns.get(key) is not op.place:
+        key, response = op.key, op.answer
+        if self._turns.get(key) is not op.ticket:
             if op in self._waiting.get(key, ()):
                 self._stop_waiting(op)
             return None
-        if type(answer) is m.GetOk or type(answer) is m.Conflict:
+        if type(response) is m.GetOk or type(response) is m.Conflict:
             return None  # its call goes on
         waiting = self._waiting.get(key)
         if not waiting:
@@ -53,12 +53,12 @@ class Queues:
             return None
         following = next(iter(waiting))
         self._stop_waiting(following)
-        place = following.place
-        assert place is not None, "a waiting operation has a place"
-        self._turns[key] = place
-        place.begun = True
-        if answer is not None and not answer.values and following.mode == m.AUTO:
-            following.context = answer.context
+        ticket = following.ticket
+        assert ticket is not None, "a waiting operation has a place"
+        self._turns[key] = ticket
+        ticket.begun = True
+        if response is not None and not response.values and following.mode == m.AUTO:
+            following.context = response.context
         return following
 
     def _stop_waiting(self, op: Op) -> None:

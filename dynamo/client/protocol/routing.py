@@ -40,18 +40,20 @@ class Ring:
         "w",
     )
 
-    def __init__(self, said: m.RingIs, nodes: dict[str, Node], before: Ring | None = None) -> None:
+    def __init__(
+        self, message: m.RingIs, nodes: dict[str, Node], before: Ring | None = None
+    ) -> None:
         """Raises Malformed for an invalid ring. Existing entries of `nodes` keep their state.
 
         A response without replica lists reuses those of `before`, the ring of the same version.
         """
-        members, n = said.members, said.n
-        self.cluster = said.cluster
-        self.version = version = said.version
+        members, n = message.members, message.n
+        self.cluster = message.cluster
+        self.version = version = message.version
         self.n = n
-        self.partitions = partitions = said.partitions
-        self.r = said.r or quorum(n)
-        self.w = said.w or quorum(n)
+        self.partitions = partitions = message.partitions
+        self.r = message.r or quorum(n)
+        self.w = message.w or quorum(n)
         if not members:
             raise Malformed(
                 "the node has no ring yet; `dynamo status` shows what it is waiting for"
@@ -68,12 +70,12 @@ class Ring:
         # The members that are too old for the ring's groups (see `server/locked_out`).
         self.locked_out = [name for name, host, port, *_ in members if host and not port]
         self.owners: list[tuple[Node, ...]]
-        if not said.owners and before is not None and before.version == version:
+        if not message.owners and before is not None and before.version == version:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
         else:
-            self.owners = _unpack(said.owners, partitions, listed)
+            self.owners = _unpack(message.owners, partitions, listed)
         self.readers = _spread(self.owners)  # the order of preference for reads
-        known = [limit for limit in said.limits[:3] if type(limit) is int and limit > 0]
+        known = [limit for limit in message.limits[:3] if type(limit) is int and limit > 0]
         if len(known) < 3:
             raise Malformed("a ring without limits")
         self.key_bytes_max, self.value_bytes_max, self.timeout_ms_max = known
@@ -81,7 +83,7 @@ class Ring:
     def __repr__(self) -> str:
         return f"<Ring {self.cluster!r} version {self.version}, {len(self.nodes)} nodes>"
 
-    def beyond(self, partition: int, asked: list[Node]) -> Node:
+    def last_resort(self, partition: int, asked: list[Node]) -> Node:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
         for node in self.nodes:
             if not node.avoided and node not in asked:
@@ -117,12 +119,12 @@ class RequestRouter:
         """Send the operation to the best node, or hold it until that node is reachable."""
         raise AssertionError("implemented by the engine")
 
-    def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
+    def add_attempt(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
         raise AssertionError("implemented by the engine")
 
     def end(
-        self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
+        self, now_ms: int, op: Op, response: Message | None = None, error: DynamoError | None = None
     ) -> None:
         """Finish an operation."""
         raise AssertionError("implemented by the engine")
@@ -147,7 +149,7 @@ def _node(member: Any, nodes: dict[str, Node]) -> Node:
     if type(name) is not str or type(host) is not str or type(port) is not int:
         raise Malformed("a member must be [name, host, port]")
     if not host or not 0 < port < 1 << 16:
-        return _nowhere(name)
+        return _without_address(name)
     address = f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
     node = nodes.get(address)
     if node is None:
@@ -156,7 +158,7 @@ def _node(member: Any, nodes: dict[str, Node]) -> Node:
     return node
 
 
-def _nowhere(name: str) -> Node:
+def _without_address(name: str) -> Node:
     """A replica with no known address. It counts as a replica but is never contacted."""
     node = Node("", name)
     node.avoided = True
@@ -177,7 +179,7 @@ def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[t
 
 
 def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tuple[Node, ...]]:
-    found = []
+    replicas = []
     at = 0
     shared: dict[bytes, tuple[Node, ...]] = {}  # many partitions have the same replicas
     try:
@@ -191,8 +193,8 @@ def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tup
                 places = range(0, len(packed), 2)
                 partition = tuple(nodes[packed[i] << 8 | packed[i + 1]] for i in places)
                 shared[packed] = partition
-            found.append(partition)
+            replicas.append(partition)
             at = end
     except IndexError:
         raise Malformed("partition assignments that do not match the ring") from None
-    return found
+    return replicas

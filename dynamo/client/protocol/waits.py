@@ -84,18 +84,18 @@ class Interrupt(Timer):
 class Waits:
     """Starts and routes the operations of this module."""
 
-    __slots__ = ("_engine", "_finder", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
+    __slots__ = ("_discovery", "_engine", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
 
     def __init__(
         self,
         engine: RequestRouter,
-        finder: RingDiscovery,
+        discovery: RingDiscovery,
         wheel: Wheel,
         ops: dict[Op, None],
         via: str,
     ) -> None:
         self._engine = engine
-        self._finder = finder
+        self._discovery = discovery
         self._wheel = wheel
         self._ops = ops
         self._via = via
@@ -116,7 +116,7 @@ class Waits:
         if isinstance(op, Interrupt) and op.timer in self._ops:
             engine.end(now_ms, op.timer)
         if isinstance(op, Wait) and engine.ring is None and now_ms < op.deadline_ms:
-            self._finder.start(now_ms)
+            self._discovery.start(now_ms)
             self._wheel.add(op, now_ms + max(1, (now_ms - op.started_ms) // 2))
             return
         node = self._replica(op) if isinstance(op, Wait) else None
@@ -127,21 +127,21 @@ class Waits:
         if node is None:
             self._wheel.add(op, now_ms + TIMER_STEP_MS)
         else:
-            engine.hand(now_ms, op, node)
+            engine.add_attempt(now_ms, op, node)
             self._wheel.add(op, op.deadline_ms)
 
-    def answered(self, now_ms: int, op: Op, response: m.Message) -> None:
+    def on_response(self, now_ms: int, op: Op, response: m.Message) -> None:
         """Finish a WAIT, and refresh the ring if the response shows that it has changed."""
         ring = self._engine.ring
         assert ring is not None, "a WAIT is sent only when the ring is known"
         if isinstance(response, m.WaitOk):
             outdated = response.version > ring.version
-            self._engine.end(now_ms, op, answer=response)
+            self._engine.end(now_ms, op, response=response)
         else:
             outdated = isinstance(response, m.Failed) and response.code == m.NOT_A_REPLICA
             self._engine.end(now_ms, op)
         if outdated:
-            self._finder.refresh(now_ms)
+            self._discovery.refresh(now_ms)
 
     def _grant(self, now_ms: int) -> None:
         room = max(GRANTS_MIN, BUSY_REQUESTS - self._engine.in_flight)
@@ -161,7 +161,7 @@ class Waits:
         op.replicas = len(nodes)
         if self._via:
             try:
-                nodes = (ring.pinned(self._via, self._finder.nodes),)
+                nodes = (ring.pinned(self._via, self._discovery.nodes),)
             except ConfigurationError:
                 return None  # the watch's next read reports it
         return nodes[op.index] if op.index < len(nodes) else None

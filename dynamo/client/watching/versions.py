@@ -89,12 +89,12 @@ class Version:
         ids = [_identify(value) for value in response.values]
         new, old = {*ids} - {*self._expired}, {*self.values}
         if (new < old or new > old) and peek(response.context) == self._vector:
-            found = [
+            expired = [
                 x
                 for x in sorted(new ^ old)
                 if x.expires_ms and (ring_ms is None or x.expires_ms <= ring_ms + SKEW_MS_MAX)
             ]
-            self._expired = (*self._expired, *found)[-EXPIRED_MAX:]
+            self._expired = (*self._expired, *expired)[-EXPIRED_MAX:]
         pairs = zip(response.values, ids, strict=True)
         return replace(response, values=[value for value, x in pairs if x not in self._expired])
 

@@ -27,7 +27,7 @@ from dynamo.client.calls.call_context import CallContext, ReadOptions
 from dynamo.client.calls.freshness import at_least
 from dynamo.client.calls.ranges import affordable, span_of
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
 from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
@@ -258,8 +258,8 @@ class Watcher:
             page.pop(self._topic, None)
         outcomes: dict[bytes, Found | Exception | None] = {}
 
-        def ended(full: bytes, found: Found | None, error: Exception | None) -> None:
-            outcomes[full] = found if error is None else error
+        def ended(full: bytes, state: Found | None, error: Exception | None) -> None:
+            outcomes[full] = state if error is None else error
 
         yield from stream(((full, self._read(full)) for full in page), ended, self._calls.options)
         self._page_keys = min(2 * self._page_keys, PAGE_KEYS)
@@ -291,7 +291,7 @@ class Watcher:
 
     def _read(self, full: bytes) -> Flow[Found | None]:
         """Read a state that is not older than the last. None means that the key is still absent."""
-        calls, began = self._calls, moment()
+        calls, began = self._calls, logical_time()
         op = yield calls.get_op(full, calls.deadline_ms(), self._read_options)
         op = yield from calls.fresh(full, op)
         if op.error is not None:
@@ -319,8 +319,8 @@ class Watcher:
             version.forget_purged()
         return Found(full, op, began)
 
-    def _accept(self, found: Found) -> None:
-        full, op = found.full, found.op
+    def _accept(self, state: Found) -> None:
+        full, op = state.full, state.op
         self._largest = max(self._largest, sum(len(v[m.VALUE_PAYLOAD]) for v in op.answer.values))
         version = self._versions.setdefault(full, Version())
         offset_ms = self._subscriptions.clock_offset_ms
@@ -328,7 +328,7 @@ class Watcher:
         op.answer = version.without_expired(op.answer, None if offset_ms is None else ring_ms)
         is_change = version.accept(op.answer) or not self._started
         if is_change and not (self.from_now and self._unread):
-            self.ready.append(found)
+            self.ready.append(state)
             self._queued += 1
             if full in self._unread:
                 self._initial_end = self._queued

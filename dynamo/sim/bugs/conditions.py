@@ -38,7 +38,7 @@ def condition_checked_only_by_the_client(patcher: Patcher) -> None:
 def missing_value_matches(patcher: Patcher) -> None:
     """`if_match` accepts a key whose value has expired or been deleted."""
     real = conditional._matches
-    patcher.set(conditional, "_matches", lambda found, etag: not found.values or real(found, etag))
+    patcher.set(conditional, "_matches", lambda read, etag: not read.values or real(read, etag))
 
 
 @bug("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)

@@ -64,15 +64,15 @@ def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
 @bug("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
 def each_round_another_put(patcher: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
-    real = overwrite.again
+    real = overwrite.next_round
 
-    def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
+    def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
         following = real(op, context, mode, flags)
         following.put_id = b""
         return following
 
-    patcher.set(overwrite, "again", again)
-    patcher.set(writing, "again", again)
+    patcher.set(overwrite, "next_round", next_round)
+    patcher.set(writing, "next_round", next_round)
 
 
 @bug("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)

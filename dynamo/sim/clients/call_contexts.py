@@ -37,10 +37,10 @@ class SingleCaller:
     """The context caches of a client with one caller."""
 
     def __init__(self) -> None:
-        self.common = SharedContexts(nullcontext())
+        self.shared = SharedContexts(nullcontext())
         self._cache = ContextCache()
 
-    def memory(self) -> ContextCache:
+    def current_cache(self) -> ContextCache:
         return self._cache
 
 
@@ -49,7 +49,7 @@ class ManualDriver:
 
     def __init__(self) -> None:
         self.callers = SingleCaller()
-        self.figures = ClientMetrics()
+        self.metrics = ClientMetrics()
         self.engine = None
 
     def run(self, flow: Flow[Any]) -> Any:

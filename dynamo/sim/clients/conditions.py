@@ -20,7 +20,7 @@ from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.results import etag_of
 from dynamo.client.calls.scan import Position, Walk
 from dynamo.client.causality.context import AUTO
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError, PreconditionFailed
 from dynamo.client.options import Level, Options
 from dynamo.client.protocol.op import PAUSE, Op
@@ -50,7 +50,7 @@ class ConditionalCalls(StrictReadCalls):
             return self.get_op(full, self.deadline_ms())
 
         options = Options(tries=self.options.tries, via=self.options.via)
-        return Walk(match, after, m.QUORUM, options, self.deadline_ms, get, moment)
+        return Walk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
 
 
 class Call(SimulatedBucket):
@@ -85,7 +85,7 @@ class Call(SimulatedBucket):
     def perform(self, op: Op) -> Steps:
         """Send one request and report it to the oracle."""
         client = self._client
-        op.place = None  # race as separate processes would, without the client's per-key queue
+        op.ticket = None  # race as separate processes would, without the client's per-key queue
         if op.kind is m.Get:
             known = yield from client.look(op, STRICT)
             if known is not None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dynamo.client.calls import ranges
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
@@ -66,7 +66,9 @@ def read_range(client: Client) -> Lane:
         return (yield Op(m.Get, full, until(), GetParams(m.QUORUM, m.QUORUM)))
 
     span = ranges.span_of(start, stop, reverse=query.reverse)
-    walk = ranges.RangeWalk(query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, moment)
+    walk = ranges.RangeWalk(
+        query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
+    )
     began_ms = world.now_ms
     found: list[Found] = []
     try:

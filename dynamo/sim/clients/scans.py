@@ -10,7 +10,7 @@ from collections.abc import Generator
 
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Walk
-from dynamo.client.causality.context_cache import moment
+from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
@@ -40,7 +40,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
     began_ms = world.now_ms
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
-    walk = Walk(prefix, None, m.QUORUM, OPTIONS, until, get, moment)
+    walk = Walk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
     found: list[bytes] = []
     try:
         while not walk.complete:

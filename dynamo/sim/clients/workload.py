@@ -149,7 +149,7 @@ class Client(Caller):
             self.give_up(op)
             if op.kind == m.Put:
                 self.oracle.end_write(self.oracle.writes[op.waiter], INFO, self.world.now_ms)
-            if op.slot is None:
+            if op.batch_entry is None:
                 self.counts[INFO] += 1
         self._due.clear()
         self._due_ms = NEVER_MS
@@ -245,14 +245,14 @@ class Client(Caller):
     def _send(self, op: Op, ended: Ended) -> None:
         oracle, now_ms = self.oracle, self.world.now_ms
         self._serial += 1
-        self.pace.begun += op.slot is None
+        self.pace.begun += op.batch_entry is None
         op.pin = op.pin or self.habit.via  # where the engine sends it, for the judges
         number = (self.name, self._serial)
         oracle.begin(number, op, op.deadline_ms)
 
         def end(op: Op) -> None:
             oracle.end(number, self.world.now_ms)
-            if op.place is not None:
+            if op.ticket is not None:
                 self._note_alone(op)
             if op.sent > 1:
                 self.world.mark("op took several attempts")
@@ -263,7 +263,7 @@ class Client(Caller):
         self.submit(op, end)
         if op.put_id:
             self.world.uids[op.put_id] = op.waiter
-        alone = op.kind in (m.Put, m.Get) and op.slot is None  # not part of a scan
+        alone = op.kind in (m.Put, m.Get) and op.batch_entry is None  # not part of a scan
         if self.habit.hasty and alone and self.rng.random() < self.habit.hasty:
             self.world.at(now_ms + self.rng.randrange(1, 40), self._lose_patience, op)
 
@@ -459,7 +459,7 @@ class Client(Caller):
         """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
         op.params = op.params.with_flags(0 if delete else m.PLAIN)
-        op.place = QueueTicket()
+        op.ticket = QueueTicket()
         self._begun_over[write.uid] = op.context
         seen = write.past
         rounds = overwrite(op, lambda *_: b"" if delete else None)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls.answers import joined
-from dynamo.client.calls.changes import said
+from dynamo.client.calls.answers import merge_crdt_siblings
+from dynamo.client.calls.changes import describe_update
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.protocol import outcomes
@@ -22,7 +22,7 @@ from dynamo.sim.runs.story import tell
 from dynamo.sim.runs.wording import KNOWN, NAMES
 
 HEAD = "dynamo: "
-TOLD = ("fault", "killed", "start", "wiped", "taken back")
+SHOWN_EVENTS = ("fault", "killed", "start", "wiped", "taken back")
 WIDEST = 110
 MESSAGE_LINES = 25
 
@@ -52,7 +52,11 @@ def of_key(ring: Stage, key: bytes, last: int) -> str:
         for at_ms, name, op, ended in ring.calls
         if op.key == key and op.kind in (m.Get, m.Put)
     ]
-    lines += [(at_ms, _event(rest)) for at_ms, *rest in ring.world.log if at_ms and rest[0] in TOLD]
+    lines += [
+        (at_ms, _event(rest))
+        for at_ms, *rest in ring.world.log
+        if at_ms and rest[0] in SHOWN_EVENTS
+    ]
     lines.sort(key=lambda line: line[0])
     return "\n".join(
         [
@@ -60,17 +64,19 @@ def of_key(ring: Stage, key: bytes, last: int) -> str:
             "in ms of virtual time:",
             *[f"{at_ms:7} {_short(text)}" for at_ms, text in lines[-last:]],
             "messages between nodes:",
-            *map(_short, _behind(ring, key)),
+            *map(_short, _node_messages(ring, key)),
         ]
     )
 
 
-def _behind(ring: Stage, key: bytes) -> list[str]:
+def _node_messages(ring: Stage, key: bytes) -> list[str]:
     """Return the latest messages about a key, and the state of its replicas."""
-    _, *told = tell(ring.world, key, MESSAGE_LINES).splitlines()
-    known = told.index(KNOWN) if KNOWN in told else len(told)  # the calls above already show this
-    names = [line for line in told[known:] if line.startswith(NAMES)]
-    return [*told[:known], *names]
+    _, *lines = tell(ring.world, key, MESSAGE_LINES).splitlines()
+    known = (
+        lines.index(KNOWN) if KNOWN in lines else len(lines)
+    )  # the calls above already show this
+    names = [line for line in lines[known:] if line.startswith(NAMES)]
+    return [*lines[:known], *names]
 
 
 def value_of(payload: bytes) -> Any:
@@ -87,7 +93,7 @@ def _begun(name: str, op: Op) -> str:
     if op.flags & m.DELETE:
         return f"{name}: delete ..."
     if op.flags & m.UPDATE:
-        return f"{name}: {'; '.join(said(op.params.payload))} ..."
+        return f"{name}: {'; '.join(describe_update(op.params.payload))} ..."
     how = {m.BLIND: " blindly", m.AUTO: "", m.CAUSAL: " over what it read"}[op.mode]
     if op.flags & m.IF_SAME:
         how = " over what it read"
@@ -102,13 +108,13 @@ def _ended(name: str, op: Op) -> str:
         error = op.error
         maybe = ", maybe applied" if op.maybe_applied else ""
         return f"{name}: {what} -> {type(error).__name__}{maybe}"
-    found = [value_of(value[m.VALUE_PAYLOAD]) for value in joined(op.answer.values)]
+    values = [value_of(value[m.VALUE_PAYLOAD]) for value in merge_crdt_siblings(op.answer.values)]
     if isinstance(op.answer, m.GetOk):
-        shown = " and ".join(map(repr, found)) if found else "nothing"
+        shown = " and ".join(map(repr, values)) if values else "nothing"
         return f"{name}: get -> {shown}"
     if isinstance(op.answer, m.Conflict):
-        return f"{name}: {what} -> conflicts with {' and '.join(map(repr, found))}"
-    beside = f", together with {' and '.join(map(repr, found))}" if found else ""
+        return f"{name}: {what} -> conflicts with {' and '.join(map(repr, values))}"
+    beside = f", together with {' and '.join(map(repr, values))}" if values else ""
     return f"{name}: {what} -> ok{beside}"
 
 

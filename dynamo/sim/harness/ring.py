@@ -31,7 +31,7 @@ from dynamo.client.errors import ClientClosed
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.sim.harness import failure_report, seeding
-from dynamo.sim.harness.scheduler import Cast
+from dynamo.sim.harness.scheduler import TurnScheduler
 from dynamo.sim.ring import Line, Stage
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Ring(Stage, Clock):
         Stage.__init__(self, nodes, seed=seed, faults=faults, **node_options)
         Clock.__init__(self)
         self.loop: VirtualLoop | None = None
-        self._cast: Cast | None = None
+        self._scheduler: TurnScheduler | None = None
         self._busy = threading.Lock()
         self._is_open = False
         self._names: dict[str, int] = {}
@@ -110,15 +110,15 @@ class Ring(Stage, Clock):
     def wait(self, ready: Callable[[], bool]) -> None:
         """Let virtual time pass until `ready()`, or give the turn to the others meanwhile."""
         self._check_open()
-        cast = self._cast
-        if cast is not None:
-            actor = cast.current
+        scheduler = self._scheduler
+        if scheduler is not None:
+            actor = scheduler.current
             if actor is None or threading.current_thread() is not actor.thread:
-                raise RuntimeError(_STRANGER)
+                raise RuntimeError(_WRONG_THREAD)
             actor.wait(ready)
             return
         if not self._busy.acquire(blocking=False):
-            raise RuntimeError(_STRANGER)
+            raise RuntimeError(_WRONG_THREAD)
         try:
             while not ready():
                 self.world.turn()
@@ -135,7 +135,7 @@ class Ring(Stage, Clock):
         verdict = Verdict(self.nodes)
         table = self.world.table
         verdict.learn_owners([table.owners(partition) for partition in range(table.partitions)])
-        while not verdict.judge(self._answers("roots")):
+        while not verdict.judge(self._reports("roots")):
             passed = (self.world.now_ms - began_ms) / 1000
             if passed >= as_seconds(timeout):
                 raise verdict.error(passed)
@@ -144,23 +144,23 @@ class Ring(Stage, Clock):
     def status(self) -> dict[str, Any]:
         """{"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring": {...}}."""
         self._check_open()
-        answers = self._answers("status")
-        first = next(iter(answers.values()), None)
+        reports = self._reports("status")
+        first = next(iter(reports.values()), None)
         return {
             "cluster": first["cluster"] if first else "sim",
             "nodes": [
                 {
                     "name": name,
                     "address": self.world.address_of[name],
-                    "state": majority_state(name, answers),
+                    "state": majority_state(name, reports),
                 }
                 for name in self.nodes
             ],
-            "hints": sum(sum(answer["hints"].values()) for answer in answers.values()),
+            "hints": sum(sum(report["hints"].values()) for report in reports.values()),
             "ring": first["ring"] if first else {},
         }
 
-    def _answers(self, what: str) -> dict[str, dict[str, Any]]:
+    def _reports(self, what: str) -> dict[str, dict[str, Any]]:
         return {
             name: getattr(host.node.inspection, what)()
             for name, host in self.world.hosts.items()
@@ -175,7 +175,9 @@ class Ring(Stage, Clock):
 
     def _client(self, name: str, via: str | None, options: dict[str, Any]) -> VirtualClient:
         resolved, merge, codec = self._resolve(via, options)
-        return VirtualClient(_Wire(self, self._line(name, resolved)), resolved, merge, codec)
+        return VirtualClient(
+            _RingTransport(self, self._line(name, resolved)), resolved, merge, codec
+        )
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
         """An asyncio client, for coroutines that `run_async` runs."""
@@ -185,7 +187,9 @@ class Ring(Stage, Clock):
         self, name: str, via: str | None, options: dict[str, Any]
     ) -> VirtualAsyncClient:
         resolved, merge, codec = self._resolve(via, options)
-        return VirtualAsyncClient(_Wire(self, self._line(name, resolved)), resolved, merge, codec)
+        return VirtualAsyncClient(
+            _RingTransport(self, self._line(name, resolved)), resolved, merge, codec
+        )
 
     def _resolve(self, via: str | None, given: dict[str, Any]) -> tuple[Options, Any, Any]:
         self._check_open()
@@ -224,17 +228,19 @@ class Ring(Stage, Clock):
         other functions and is raised.
         """
         self._check_open()
-        if self._cast is not None or self.loop is not None:
+        if self._scheduler is not None or self.loop is not None:
             raise RuntimeError("run() cannot be used inside a function that run() is running")
         if not self._busy.acquire(blocking=False):
-            raise RuntimeError(_STRANGER)
-        cast = Cast(random.Random(f"{self.seed}/turns/{self.world.now_ms}"), self.world.turn)
+            raise RuntimeError(_WRONG_THREAD)
+        scheduler = TurnScheduler(
+            random.Random(f"{self.seed}/turns/{self.world.now_ms}"), self.world.turn
+        )
         calls = [(name, self._act(name, function, options)) for name, function in _named(functions)]
-        self._cast = cast
+        self._scheduler = scheduler
         try:
-            return cast.run(calls)
+            return scheduler.run(calls)
         finally:
-            self._cast = None
+            self._scheduler = None
             self._busy.release()
 
     def _act(
@@ -262,7 +268,7 @@ class Ring(Stage, Clock):
         from dynamo.sim.harness.event_loop import VirtualLoop, run_all
 
         self._check_open()
-        if self._cast is not None or self.loop is not None:
+        if self._scheduler is not None or self.loop is not None:
             raise RuntimeError("run_async() cannot be used inside a function that runs in the ring")
         connect = partial(self._async_client, via=None, options=options)
         self.loop = VirtualLoop(self)
@@ -288,14 +294,14 @@ class Ring(Stage, Clock):
             error.add_note(failure_report.of_key(self, key, STORY_LINES))
 
 
-class _Wire:
-    """The driver that connects one client to the simulated ring."""
+class _RingTransport:
+    """The transport that connects one client to the simulated ring."""
 
     def __init__(self, ring: Ring, line: Line) -> None:
         self.clock = ring
         self.line = line
         self.engine = line.engine
-        self.figures = line.engine.figures
+        self.metrics = line.engine.metrics
         self.wait = ring.wait
 
     def wall_ms(self) -> int:
@@ -312,14 +318,14 @@ class _Wire:
     def close(self) -> None:
         self.line.close(lambda: ClientClosed("the client was closed while this call was in flight"))
 
-    def promise(self) -> Any:
+    def create_future(self) -> Any:
         loop = self.clock.loop
         if loop is None:
             raise RuntimeError("clients from async_client() work inside ring.run_async() only")
         return loop.create_future()
 
 
-_STRANGER = (
+_WRONG_THREAD = (
     "a simulated ring is used by one thread at a time, or by the functions of ring.run(): virtual "
     "time cannot be shared between independent threads"
 )
@@ -327,11 +333,11 @@ _STRANGER = (
 
 def _named(functions: Sequence[Any]) -> list[tuple[str, Any]]:
     """Give each function a unique name for failure reports."""
-    found: dict[str, Any] = {}
+    by_name: dict[str, Any] = {}
     for function in functions:
         name = getattr(function, "__name__", "actor").strip("<>")
         number = 1
-        while (unique := name if number == 1 else f"{name}-{number}") in found:
+        while (unique := name if number == 1 else f"{name}-{number}") in by_name:
             number += 1
-        found[unique] = function
-    return list(found.items())
+        by_name[unique] = function
+    return list(by_name.items())

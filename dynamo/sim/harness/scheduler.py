@@ -39,23 +39,23 @@ class StuckTurn(RuntimeError):
 class Actor:
     """One function, its thread, and the condition that it is waiting for."""
 
-    def __init__(self, cast: Cast, name: str, call: Callable[[], Any]) -> None:
+    def __init__(self, scheduler: TurnScheduler, name: str, call: Callable[[], Any]) -> None:
         self.name = name
         self.ready: Callable[[], bool] = lambda: True
         self.done = False
         self.stopped = False
         self.result: Any = None
         self.error: BaseException | None = None
-        self.go = threading.Lock()
-        self.go.acquire()
-        self._cast = cast
+        self.turn_given = threading.Lock()
+        self.turn_given.acquire()
+        self._scheduler = scheduler
         self._call = call
         context = copy_context()
-        self.thread = threading.Thread(target=context.run, args=(self._play,), daemon=True)
+        self.thread = threading.Thread(target=context.run, args=(self._run,), daemon=True)
         self.thread.name = f"dynamo-{name}"
 
-    def _play(self) -> None:
-        self.go.acquire()
+    def _run(self) -> None:
+        self.turn_given.acquire()
         try:
             if not self.stopped:
                 self.result = self._call()
@@ -65,24 +65,24 @@ class Actor:
             self.error = error
         self.done = True
         with suppress(RuntimeError):  # the run has been interrupted
-            self._cast.back.release()
+            self._scheduler.turn_ended.release()
 
     def wait(self, ready: Callable[[], bool]) -> None:
         """Give up the turn until `ready()` is true."""
         if not self.stopped:
             self.ready = ready
-            self._cast.back.release()
-            self.go.acquire()
+            self._scheduler.turn_ended.release()
+            self.turn_given.acquire()
         if self.stopped:
             raise ActorStopped
 
 
-class Cast:
+class TurnScheduler:
     """The scheduler for the functions of one `run`."""
 
     def __init__(self, rng: random.Random, turn: Callable[[], None]) -> None:
-        self.back = threading.Lock()
-        self.back.acquire()
+        self.turn_ended = threading.Lock()
+        self.turn_ended.acquire()
         self.current: Actor | None = None
         self._rng = rng
         self._turn = turn  # advances the world to its next event
@@ -100,7 +100,7 @@ class Cast:
                     self._turn()
                     continue
                 actor = waiting[self._rng.randrange(len(waiting))]
-                self._give(actor)
+                self._give_turn(actor)
                 if actor.error is not None:
                     actor.error.add_note(f"raised by {actor.name!r}, one of the functions of run()")
                     raise actor.error
@@ -108,10 +108,10 @@ class Cast:
             self._stop()
         return [actor.result for actor in self.actors]
 
-    def _give(self, actor: Actor) -> None:
+    def _give_turn(self, actor: Actor) -> None:
         self.current = actor
-        actor.go.release()
-        if not self.back.acquire(timeout=TURN_S_MAX):
+        actor.turn_given.release()
+        if not self.turn_ended.acquire(timeout=TURN_S_MAX):
             raise StuckTurn(
                 f"{actor.name!r} has not made a call for {TURN_S_MAX:g} s and is blocking the "
                 "others. Functions passed to run() may only wait for calls on the ring and for "
@@ -126,8 +126,8 @@ class Cast:
             actor.stopped = True
             if not actor.done and actor is not self.current:
                 self.current = actor
-                actor.go.release()
-                if not self.back.acquire(timeout=JOIN_S):
+                actor.turn_given.release()
+                if not self.turn_ended.acquire(timeout=JOIN_S):
                     continue  # its cleanup is hanging; abandon the daemon thread
                 self.current = None
         for actor in self.actors:

@@ -51,15 +51,15 @@ class Resolver:
 
     def getaddrinfo(self, host: str, port: int, **_: Any) -> list[Any]:
         if host[0].isdecimal() or ":" in host:
-            found = [host]
+            addresses = [host]
         else:
             self.asked[host] += 1
-            found = self.known.get(host, [])
+            addresses = self.known.get(host, [])
             if host.startswith("slow"):
                 self.released.wait(self.slow_s)
-        if not found:
+        if not addresses:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [self._entry(address, port) for address in found]
+        return [self._entry(address, port) for address in addresses]
 
     @staticmethod
     def _entry(address: str, port: int) -> Any:
@@ -132,26 +132,26 @@ def test_hung_lookups_do_not_starve_other_names(
     monkeypatch.setattr(names, "SEARCHES_MAX", 3)
     monkeypatch.setattr(names, "PATIENCE_MS", 60_000)
     resolver.known["good.test"] = ["127.0.0.1"]
-    found = names.shared()
+    lookups = names.shared()
     for number in range(5):
-        found.look(f"slow{number}.test:1", 1_000)
+        lookups.look(f"slow{number}.test:1", 1_000)
     await_(lambda: resolver.asked.total() >= 3)
-    assert not found.look("good.test:1", 1_000).done
+    assert not lookups.look("good.test:1", 1_000).done
     assert resolver.asked.total() == 3
     monkeypatch.setattr(names, "PATIENCE_MS", 100)
-    await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
+    await_(lambda: lookups.look("good.test:1", 1_000).place == "127.0.0.1:1")
 
 
 def test_ctrl_c_while_starting_a_lookup_does_not_block_later_ones(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver.known["good.test"] = ["127.0.0.1"]
-    found = names.shared()
+    lookups = names.shared()
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", interrupted)
         with pytest.raises(KeyboardInterrupt):
-            found.look("good.test:1", 1_000)
-    await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
+            lookups.look("good.test:1", 1_000)
+    await_(lambda: lookups.look("good.test:1", 1_000).place == "127.0.0.1:1")
 
 
 def interrupted(thread: threading.Thread) -> None:
@@ -182,17 +182,19 @@ def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
 # --- resolution -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("found", [["127.0.0.1"], ["127.0.0.9", "127.0.0.1"], ["::1", "127.0.0.1"]])
-def test_a_ring_is_reached_by_name(resolver: Resolver, found: list[str]) -> None:
+@pytest.mark.parametrize(
+    "addresses", [["127.0.0.1"], ["127.0.0.9", "127.0.0.1"], ["::1", "127.0.0.1"]]
+)
+def test_a_ring_is_reached_by_name(resolver: Resolver, addresses: list[str]) -> None:
     """Even if only one of several addresses accepts connections."""
-    resolver.known["ring.test"] = found
+    resolver.known["ring.test"] = addresses
 
     async def story(url: str) -> Any:
         async with dynamo.connect_async(url, wait=5) as kv:
             return await kv.get("a")
 
     with FakeRing() as ring, ExitStack() as stack:
-        for host in found[:-1]:
+        for host in addresses[:-1]:
             with suppress(OSError):  # a machine without IPv6
                 stack.enter_context(closed_port(host, port_of(ring)))
         url = f"dynamo://ring.test:{port_of(ring)}?via=ring.test:{port_of(ring)}"
@@ -212,12 +214,12 @@ def test_name_may_resolve_to_ipv6(resolver: Resolver) -> None:
             port = node.bind_to_random_port("tcp://[::1]")
         except zmq.ZMQError:
             pytest.skip("this machine has no IPv6")
-        client = open_wires(f"six.test:{port}")
+        client = open_sockets(f"six.test:{port}")
         stack.callback(client.close)
         turn_until(client, lambda: bool(client._up))
 
 
-def open_wires(address: str) -> sockets.Sockets:
+def open_sockets(address: str) -> sockets.Sockets:
     session = Engine([address], random.Random(1))
     client = sockets.Sockets(session, lambda address, descriptor: None, lambda descriptor: None)
     client._open(address)
@@ -255,7 +257,7 @@ def test_address_change_is_followed_and_stable_lookups_back_off(
         port = first.bind_to_random_port("tcp://127.0.0.1")
         second = stack.enter_context(context.socket(zmq.ROUTER))
         second.bind(f"tcp://127.0.0.2:{port}")
-        client = open_wires(f"moves.test:{port}")
+        client = open_sockets(f"moves.test:{port}")
         stack.callback(client.close)
         turn_until(client, lambda: bool(client._up))
         end = time.monotonic() + 0.7
@@ -398,7 +400,7 @@ def test_tcp_maxrt_is_unset_so_that_paused_nodes_stay_connected() -> None:
     """TCP_MAXRT would disconnect a paused node that has frames in flight, as if it were gone."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     closed = closed_port("127.0.0.1")
-    client = open_wires(f"127.0.0.1:{closed.getsockname()[1]}")
+    client = open_sockets(f"127.0.0.1:{closed.getsockname()[1]}")
     try:
         sockets = [*client._sockets.values()]
         sockets.append(Server._socket(cast(Any, SimpleNamespace(_context=context)), zmq.PUSH))

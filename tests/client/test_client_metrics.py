@@ -9,7 +9,7 @@ import random
 import pytest
 
 import dynamo
-from dynamo.client.protocol.metrics import ANSWER_BITS, TOOK_MAX, ClientMetrics
+from dynamo.client.protocol.metrics import LATENCIES_MAX, RESPONSE_BITS, ClientMetrics
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
 from tests.support.client_fakes import FakeRing
@@ -27,14 +27,14 @@ def test_requests_are_counted_by_outcome() -> None:
         ring.kill("n2")
         with pytest.raises(dynamo.OperationError):
             kv.put("k", ["d"], w=3, sloppy=False, timeout=0.2)
-        found = kv.metrics()
-        assert found["requests"]["get"] == {"ok": 1, "ConfigurationError": 1}
-        assert found["requests"]["put"].pop("ok") == 3
-        assert sum(found["requests"]["put"].values()) == 1
-        assert (found["merges"], found["conflicts"], found["in_flight"]) == (1, 0, 0)
-        assert found["latency"]["put"]["count"] == 3
-        assert list(found["nodes"]) == ["n1", "n2", "n3"]
-        assert json.loads(json.dumps(found)) == found
+        metrics = kv.metrics()
+        assert metrics["requests"]["get"] == {"ok": 1, "ConfigurationError": 1}
+        assert metrics["requests"]["put"].pop("ok") == 3
+        assert sum(metrics["requests"]["put"].values()) == 1
+        assert (metrics["merges"], metrics["conflicts"], metrics["in_flight"]) == (1, 0, 0)
+        assert metrics["latency"]["put"]["count"] == 3
+        assert list(metrics["nodes"]) == ["n1", "n2", "n3"]
+        assert json.loads(json.dumps(metrics)) == metrics
 
 
 def test_latency_statistics_cover_only_successful_requests() -> None:
@@ -45,23 +45,23 @@ def test_latency_statistics_cover_only_successful_requests() -> None:
     kv.time_out("k", applied=True)
     with pytest.raises(dynamo.QuorumTimeout):
         kv.put("k", 1)
-    found = kv.metrics()
-    spans = found["latency"]["get"]
+    metrics = kv.metrics()
+    spans = metrics["latency"]["get"]
     assert (spans["p50"], spans["p99"], spans["max"]) == (0.004, 0.701, 0.701)
     assert spans["sum"] == pytest.approx(0.713)
     assert [count for _, count in spans["buckets"]] == [0, 0, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4]
-    assert (found["requests"]["put"]["QuorumTimeout"], found["maybe_applied"]) == (1, 1)
-    assert found["latency"]["put"]["count"] == 0
+    assert (metrics["requests"]["put"]["QuorumTimeout"], metrics["maybe_applied"]) == (1, 1)
+    assert metrics["latency"]["put"]["count"] == 0
 
 
 def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
-    figures, rng = ClientMetrics(), random.Random(1)
+    metrics, rng = ClientMetrics(), random.Random(1)
     for ms in [*range(5_000), *[rng.randrange(20_000) for _ in range(5_000)]]:
-        figures.took[ms << ANSWER_BITS | m.NUMBERS[m.GetOk]] += 1
-    before = figures.metrics(None)["latency"]["get"]
-    assert figures.thin() is figures.took
-    after = figures.metrics(None)["latency"]["get"]
-    assert len(figures.took) < TOOK_MAX / 4
+        metrics.latencies[ms << RESPONSE_BITS | m.NUMBERS[m.GetOk]] += 1
+    before = metrics.snapshot(None)["latency"]["get"]
+    assert metrics.compact() is metrics.latencies
+    after = metrics.snapshot(None)["latency"]["get"]
+    assert len(metrics.latencies) < LATENCIES_MAX / 4
     for name in ("count", "sum", "buckets"):
         assert after[name] == before[name]
     for name in ("p50", "p99", "max"):
@@ -83,8 +83,8 @@ def test_collector_exports_every_metric_of_every_client() -> None:
         'dynamo_client_node_avoided{client="shop",node="n3"} 0.0',
     ):
         assert line in text.splitlines()
-    told = {name.removeprefix("dynamo_client_") for name in shop.metrics()}
-    assert all(f"dynamo_client_{name}" in text for name in told - {"requests", "latency", "nodes"})
+    names = {name.removeprefix("dynamo_client_") for name in shop.metrics()}
+    assert all(f"dynamo_client_{name}" in text for name in names - {"requests", "latency", "nodes"})
     with pytest.raises(dynamo.ConfigurationError, match="shop=kv"):
         dynamo.Collector()
 

@@ -76,13 +76,13 @@ def test_a_map_is_one_write_at_the_end_of_its_block(kv: dynamo.Client) -> None:
         p.map("more").flag("x").enable()
         p.map("more").map("deeper").counter("n").decrement(3)
         assert profile.value == {}
-    found = {
+    fields_read = {
         "name": "Ada",
         "logins": 1,
         "langs": {"py"},
         "more": {"x": True, "deeper": {"n": -3}},
     }
-    assert profile.value == kv["profile:42"] == found
+    assert profile.value == kv["profile:42"] == fields_read
     with profile as p:
         p.set("langs").discard("py")
         p.map("more").flag("x").disable()

@@ -58,9 +58,9 @@ def test_arguments_of_other_stores_have_a_hint(call: Callable[[Any], Any], hint:
 
     async def story() -> None:
         async with FakeAsyncClient() as kv:
-            found = call(kv)
-            if inspect.isawaitable(found):
-                await found
+            returned = call(kv)
+            if inspect.isawaitable(returned):
+                await returned
 
     with pytest.raises(dynamo.WrongType, match=hint):
         asyncio.run(story())

@@ -16,12 +16,12 @@ import dynamo
 from dynamo.client import merge
 from dynamo.client.calls import operations, writing
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions
-from dynamo.client.causality.context_cache import ContextCache, moment
+from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.testing import FakeClient
-from tests.support.scripted_client import CODER, Hand, N, found, stored, written
+from tests.support.scripted_client import CODER, N, ScriptedClient, get_ok, put_ok, stored
 
 
 def conflict(context: bytes, *siblings: Any) -> Message:
@@ -32,19 +32,19 @@ def conflict(context: bytes, *siblings: Any) -> Message:
 
 
 def test_put_without_a_read_uses_the_last_context_the_client_received() -> None:
-    hand = Hand()
-    hand.put(1, written(b"c1"))
-    assert hand.last == (m.AUTO, b"", 1)
-    hand.put(2, conflict(b"c2", "theirs"), written(b"c3"))
-    assert [(op.mode, op.context) for op in hand.ops[1:]] == [(m.AUTO, b"c1"), (m.AUTO, b"c2")]
-    assert hand.last == (m.AUTO, b"c2", 2)
-    assert not hand.ops[2].flags & m.UNREAD
+    client = ScriptedClient()
+    client.put(1, put_ok(b"c1"))
+    assert client.last == (m.AUTO, b"", 1)
+    client.put(2, conflict(b"c2", "theirs"), put_ok(b"c3"))
+    assert [(op.mode, op.context) for op in client.ops[1:]] == [(m.AUTO, b"c1"), (m.AUTO, b"c2")]
+    assert client.last == (m.AUTO, b"c2", 2)
+    assert not client.ops[2].flags & m.UNREAD
 
 
 def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> None:
     for doubtful in (False, True):
-        hand = Hand()
-        flow = operations.put(hand._calls, "k", 1, dynamo.AUTO, WriteOptions())
+        client = ScriptedClient()
+        flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
         first = next(flow)
         first.put_id, first.sent, first.uncertain = b"id", 2, doubtful
         first.answer = conflict(b"c2", "theirs")
@@ -54,14 +54,14 @@ def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> 
 
 
 def test_repeated_conflict_from_an_old_node_falls_back_to_a_causal_put() -> None:
-    hand = Hand()
-    hand.put(1, conflict(b"c2", "theirs"), conflict(b"c2", "theirs"), written(b"c3"))
-    assert hand.last == (m.CAUSAL, b"c2", 1)
+    client = ScriptedClient()
+    client.put(1, conflict(b"c2", "theirs"), conflict(b"c2", "theirs"), put_ok(b"c3"))
+    assert client.last == (m.CAUSAL, b"c2", 1)
 
 
 def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
-    hand = Hand()
-    flow = operations.put(hand._calls, "k", 1, dynamo.AUTO, WriteOptions())
+    client = ScriptedClient()
+    flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
     first = next(flow)
     first.started_ms, first.deadline_ms, first.asked_ms, first.ended_ms = 0, 1_000, 749, 750
     first.answer = conflict(b"c2", "theirs")
@@ -70,92 +70,92 @@ def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
 
 
 def test_put_after_a_get_uses_the_read_context() -> None:
-    hand = Hand()
-    assert hand.get(found(b"c1", "old")) == "old"
-    hand.put("new", written(b"c2"))
-    assert hand.last == (m.CAUSAL, b"c1", "new")
+    client = ScriptedClient()
+    assert client.get(get_ok(b"c1", "old")) == "old"
+    client.put("new", put_ok(b"c2"))
+    assert client.last == (m.CAUSAL, b"c1", "new")
 
 
 def test_a_put_after_reading_absence_covers_that_absence() -> None:
-    hand = Hand()
-    assert hand.get(found(b"c0"), default="none") == "none"
-    hand.put(1, written(b"c1"))
-    assert hand.last == (m.CAUSAL, b"c0", 1)
+    client = ScriptedClient()
+    assert client.get(get_ok(b"c0"), default="none") == "none"
+    client.put(1, put_ok(b"c1"))
+    assert client.last == (m.CAUSAL, b"c0", 1)
 
 
 def test_a_put_after_an_own_put_covers_that_put() -> None:
-    hand = Hand()
-    result = hand.put(1, written(b"c1"))
+    client = ScriptedClient()
+    result = client.put(1, put_ok(b"c1"))
     assert bytes(result.context) == b"c1"
     assert (result.acked_by, result.stand_ins, result.siblings) == (["n1", "n4"], {"n4": "n2"}, [])
-    hand.put(2, written(b"c2"))
-    assert hand.last == (m.AUTO, b"c1", 2)
+    client.put(2, put_ok(b"c2"))
+    assert client.last == (m.AUTO, b"c1", 2)
 
 
 def test_put_after_a_read_replaces_only_that_value_and_own_writes() -> None:
-    hand = Hand()
-    hand.get(found(b"c1", "job"))
-    result = hand.put("save 1", written(b"all", "save 1", "cancel"))
+    client = ScriptedClient()
+    client.get(get_ok(b"c1", "job"))
+    result = client.put("save 1", put_ok(b"all", "save 1", "cancel"))
     assert (result.context, result.siblings) == (None, ["save 1", "cancel"])
-    hand.put("save 2", written(b"all", "save 2", "cancel"))
-    assert hand.last == (m.CAUSAL, b"own", "save 2")
+    client.put("save 2", put_ok(b"all", "save 2", "cancel"))
+    assert client.last == (m.CAUSAL, b"own", "save 2")
 
 
 def test_an_explicit_context_is_used_whatever_was_seen_since() -> None:
-    hand = Hand()
-    entry = hand.read(found(b"c1", "a"))
-    hand.get(found(b"c2", "b"))
-    hand.put("mine", written(b"c3"), context=entry.context)
-    assert hand.last == (m.CAUSAL, b"c1", "mine")
+    client = ScriptedClient()
+    entry = client.read(get_ok(b"c1", "a"))
+    client.get(get_ok(b"c2", "b"))
+    client.put("mine", put_ok(b"c3"), context=entry.context)
+    assert client.last == (m.CAUSAL, b"c1", "mine")
 
 
 def test_blind_put_ignores_the_remembered_context() -> None:
-    hand = Hand()
-    hand.get(found(b"c1", "a"))
-    hand.put("mine", written(b"c2", "mine", "a"), context=None)
-    assert hand.last == (m.BLIND, b"", "mine")
+    client = ScriptedClient()
+    client.get(get_ok(b"c1", "a"))
+    client.put("mine", put_ok(b"c2", "mine", "a"), context=None)
+    assert client.last == (m.BLIND, b"", "mine")
 
 
 def test_str_and_bytes_forms_of_a_key_share_a_context() -> None:
-    hand = Hand()
-    hand.put(1, written(b"c1"), key=b"k")
-    hand.put(2, written(b"c2"), key="k")
-    assert hand.last[:2] == (m.AUTO, b"c1")
+    client = ScriptedClient()
+    client.put(1, put_ok(b"c1"), key=b"k")
+    client.put(2, put_ok(b"c2"), key="k")
+    assert client.last[:2] == (m.AUTO, b"c1")
 
 
 def test_a_delete_covers_and_is_remembered_like_a_put() -> None:
-    hand = Hand()
-    hand.get(found(b"c1", "a"))
-    hand.delete(written(b"c2"))
-    assert hand.last == (m.CAUSAL, b"c1", None)
-    assert hand.ops[-1].flags & m.DELETE
-    hand.put("again", written(b"c3"))
-    assert hand.last == (m.CAUSAL, b"c2", "again")
+    client = ScriptedClient()
+    client.get(get_ok(b"c1", "a"))
+    client.delete(put_ok(b"c2"))
+    assert client.last == (m.CAUSAL, b"c1", None)
+    assert client.ops[-1].flags & m.DELETE
+    client.put("again", put_ok(b"c3"))
+    assert client.last == (m.CAUSAL, b"c2", "again")
 
 
 # --- conflicts in reads -----------------------------------------------------------------------
 
 
 def test_get_of_several_values_raises_and_the_error_can_resolve_them() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     with pytest.raises(dynamo.ConflictError) as caught:
-        hand.get(found(b"c2", "a", "b"))
+        client.get(get_ok(b"c2", "a", "b"))
     assert caught.value.siblings == ["a", "b"]
     assert bytes(caught.value.context) == b"c2"
     caught.value.resolve("ab")
-    assert hand.last == (m.CAUSAL, b"c2", "ab")
+    assert client.last == (m.CAUSAL, b"c2", "ab")
 
 
 def test_siblings_in_a_conflict_error_count_as_read() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     with pytest.raises(dynamo.ConflictError):
-        hand.get(found(b"c2", "a", "b"))
-    hand.put("mine", written(b"c3"))
-    assert hand.last == (m.CAUSAL, b"c2", "mine")
+        client.get(get_ok(b"c2", "a", "b"))
+    client.put("mine", put_ok(b"c3"))
+    assert client.last == (m.CAUSAL, b"c2", "mine")
 
 
 def test_an_entry_shows_all_values_and_its_value_raises() -> None:
-    entry = Hand().read(found(b"c2", "a", "b"))
+    entry = ScriptedClient().read(get_ok(b"c2", "a", "b"))
     assert (entry.exists, entry.conflict, entry.siblings) == (True, True, ["a", "b"])
     assert entry.stamps == [0.1, 0.099]
     with pytest.raises(dynamo.ConflictError):
@@ -163,91 +163,93 @@ def test_an_entry_shows_all_values_and_its_value_raises() -> None:
 
 
 def test_an_entry_of_an_absent_key() -> None:
-    entry = Hand().read(found(b"c0"))
+    entry = ScriptedClient().read(get_ok(b"c0"))
     assert (entry.exists, entry.value, entry.siblings, entry.conflict) == (False, None, [], False)
     assert bytes(entry.context) == b"c0"
     assert entry.trace.answered == ["n1", "n2"]
 
 
 def test_bucket_merge_function_resolves_a_get_and_is_written_back() -> None:
-    hand = Hand(merge.union)
-    assert hand.get(found(b"c2", ["b"], ["a"]), written(b"c3")) == ["a", "b"]
-    assert hand.last == (m.CAUSAL, b"c2", ["a", "b"])
-    hand.put([], written(b"c4"))
-    assert hand.last[:2] == (m.CAUSAL, b"c3")
+    client = ScriptedClient(merge.union)
+    assert client.get(get_ok(b"c2", ["b"], ["a"]), put_ok(b"c3")) == ["a", "b"]
+    assert client.last == (m.CAUSAL, b"c2", ["a", "b"])
+    client.put([], put_ok(b"c4"))
+    assert client.last[:2] == (m.CAUSAL, b"c3")
 
 
 def test_per_call_merge_is_not_written_back_unless_asked() -> None:
-    hand = Hand()
-    assert hand.get(found(b"c2", 1, 2), merge=max) == 2
-    assert len(hand.ops) == 1
-    eager = Hand(write_back=True)
-    assert eager.get(found(b"c2", 1, 2), written(b"c3"), merge=max) == 2
+    client = ScriptedClient()
+    assert client.get(get_ok(b"c2", 1, 2), merge=max) == 2
+    assert len(client.ops) == 1
+    eager = ScriptedClient(write_back=True)
+    assert eager.get(get_ok(b"c2", 1, 2), put_ok(b"c3"), merge=max) == 2
     assert eager.last == (m.CAUSAL, b"c2", 2)
 
 
 def test_a_failed_write_back_does_not_fail_the_get() -> None:
-    hand = Hand(max)
-    assert hand.get(found(b"c2", 1, 2), dynamo.QuorumTimeout("late")) == 2  # type: ignore[arg-type]
-    hand.put(3, written(b"c3"))
-    assert hand.last == (m.CAUSAL, b"c2", 3)
+    client = ScriptedClient(max)
+    assert client.get(get_ok(b"c2", 1, 2), dynamo.QuorumTimeout("late")) == 2  # type: ignore[arg-type]
+    client.put(3, put_ok(b"c3"))
+    assert client.last == (m.CAUSAL, b"c2", 3)
 
 
 def test_the_most_specific_merge_decides() -> None:
-    hand = Hand(min)
-    assert hand.get(found(b"c2", 1, 2), merge=max) == 2
+    client = ScriptedClient(min)
+    assert client.get(get_ok(b"c2", 1, 2), merge=max) == 2
     with pytest.raises(dynamo.ConflictError):
-        hand.get(found(b"c2", 1, 2), merge=merge.raise_)
+        client.get(get_ok(b"c2", 1, 2), merge=merge.raise_)
 
 
 # --- unread siblings -----------------------------------------------------------------------------
 
 
 def test_put_succeeds_and_preserves_unread_siblings() -> None:
-    hand = Hand()
-    result = hand.put("c", conflict(b"c2", "a", "b"), written(b"c3", "c", "a", "b"))
+    client = ScriptedClient()
+    result = client.put("c", conflict(b"c2", "a", "b"), put_ok(b"c3", "c", "a", "b"))
     assert result.siblings == ["c", "a", "b"]
-    assert hand.last == (m.AUTO, b"c2", "c")
-    assert hand.ops[-1].flags & m.UNREAD, "of what the context covers its node leaves the siblings"
-    hand.put("d", conflict(b"c3", "c", "a", "b"), written(b"c4", "d", "a", "b"))
-    assert hand.ops[2].context == b"", "what came with siblings is not for who has not read them"
-    assert hand.ops[-1].flags & m.UNREAD
+    assert client.last == (m.AUTO, b"c2", "c")
+    assert client.ops[-1].flags & m.UNREAD, (
+        "of what the context covers its node leaves the siblings"
+    )
+    client.put("d", conflict(b"c3", "c", "a", "b"), put_ok(b"c4", "d", "a", "b"))
+    assert client.ops[2].context == b"", "what came with siblings is not for who has not read them"
+    assert client.ops[-1].flags & m.UNREAD
 
 
 def test_put_after_reading_siblings_replaces_them() -> None:
-    hand = Hand()
-    hand.put(3, conflict(b"c2", 1, 2), written(b"c3", 3, 1, 2))
-    hand.read(found(b"c4", 3, 1, 2))
-    hand.put(4, written(b"c5"))
-    assert hand.last == (m.CAUSAL, b"c4", 4)
+    client = ScriptedClient()
+    client.put(3, conflict(b"c2", 1, 2), put_ok(b"c3", 3, 1, 2))
+    client.read(get_ok(b"c4", 3, 1, 2))
+    client.put(4, put_ok(b"c5"))
+    assert client.last == (m.CAUSAL, b"c4", 4)
 
 
 def test_put_over_unread_siblings_falls_back_to_blind_on_old_nodes() -> None:
-    hand = Hand()
-    hand.put("c", *[conflict(b"c2", "a", "b")] * 2, written(b"c3", "c", "a", "b"))
-    assert hand.last == (m.BLIND, b"", "c")
+    client = ScriptedClient()
+    client.put("c", *[conflict(b"c2", "a", "b")] * 2, put_ok(b"c3", "c", "a", "b"))
+    assert client.last == (m.BLIND, b"", "c")
 
 
 def test_put_with_a_merge_function_merges_siblings_on_each_round() -> None:
-    hand = Hand("+".join)  # the value being put counts as the newest
-    hand.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), written(b"c4"))
-    assert [CODER.decode("k", op.params.payload) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
-    assert hand.last == (m.AUTO, b"c3", "c+a+b")
-    assert not any(op.put_id for op in hand.ops), "each is a put of its own"
+    client = ScriptedClient("+".join)  # the value being put counts as the newest
+    client.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), put_ok(b"c4"))
+    assert [CODER.decode("k", op.params.payload) for op in client.ops] == ["c", "c+a+b", "c+a+b"]
+    assert client.last == (m.AUTO, b"c3", "c+a+b")
+    assert not any(op.put_id for op in client.ops), "each is a put of its own"
 
 
 def test_undecided_merge_leaves_siblings_in_place_on_put() -> None:
     def undecided(values: list[Any]) -> Any:
         raise merge.Undecided
 
-    hand = Hand(undecided)
-    hand.put("c", conflict(b"c2", "a", "b"), written(b"c3", "c", "a", "b"))
-    assert hand.last == (m.AUTO, b"c2", "c")
+    client = ScriptedClient(undecided)
+    client.put("c", conflict(b"c2", "a", "b"), put_ok(b"c3", "c", "a", "b"))
+    assert client.last == (m.AUTO, b"c2", "c")
 
 
 def test_raise_merge_makes_put_and_delete_raise_without_writing() -> None:
-    hand = Hand(merge.raise_)
-    for call in (hand.put, lambda _, *answers: hand.delete(*answers)):
+    client = ScriptedClient(merge.raise_)
+    for call in (client.put, lambda _, *answers: client.delete(*answers)):
         with pytest.raises(dynamo.ConflictError) as caught:
             call(1, conflict(b"c2", "a", "b"))
         assert caught.value.siblings == ["a", "b"]
@@ -255,34 +257,34 @@ def test_raise_merge_makes_put_and_delete_raise_without_writing() -> None:
 
 
 def test_delete_without_a_read_removes_all_siblings() -> None:
-    hand = Hand(max)
-    hand.delete(conflict(b"c2", "a", "b"), written(b"c3"))
-    assert hand.last == (m.AUTO, b"c2", None)
-    assert not hand.ops[-1].flags & m.UNREAD
+    client = ScriptedClient(max)
+    client.delete(conflict(b"c2", "a", "b"), put_ok(b"c3"))
+    assert client.last == (m.AUTO, b"c2", None)
+    assert not client.ops[-1].flags & m.UNREAD
 
 
 # --- modify -----------------------------------------------------------------------------------
 
 
 def test_modify_writes_over_exactly_what_it_read() -> None:
-    hand = Hand()
-    assert hand.modify(lambda x: x + 1, found(b"c1", 41), written(b"c2")) == 42
-    assert hand.last == (m.AUTO, b"c1", 42)
-    assert hand.ops[-1].flags & m.IF_SAME
+    client = ScriptedClient()
+    assert client.modify(lambda x: x + 1, get_ok(b"c1", 41), put_ok(b"c2")) == 42
+    assert client.last == (m.AUTO, b"c1", 42)
+    assert client.ops[-1].flags & m.IF_SAME
 
 
 def test_modify_reapplies_its_function_after_a_concurrent_write() -> None:
-    hand = Hand()
-    answers = (found(b"c1", 1), conflict(b"c2", 5), conflict(b"c3", 7), written(b"c4"))
-    assert hand.modify(lambda x: x + 1, *answers) == 8
-    assert hand.last == (m.AUTO, b"c3", 8)
+    client = ScriptedClient()
+    answers = (get_ok(b"c1", 1), conflict(b"c2", 5), conflict(b"c3", 7), put_ok(b"c4"))
+    assert client.modify(lambda x: x + 1, *answers) == 8
+    assert client.last == (m.AUTO, b"c3", 8)
 
 
 def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
-    hand = Hand()
-    flow = writing.modify(hand._calls, "k", lambda x: x + 1, 0)
+    client = ScriptedClient()
+    flow = writing.modify(client._calls, "k", lambda x: x + 1, 0)
     get = next(flow)
-    get.answer = found(b"c1", 1)
+    get.answer = get_ok(b"c1", 1)
     put = flow.send(get)
     put.uncertain, put.answer = True, conflict(b"c2", 2)
     leaving = flow.send(put)
@@ -294,10 +296,10 @@ def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
 
 def test_modify_near_its_deadline_raises_unapplied_unless_it_can_merge() -> None:
     for chosen in (None, max):
-        hand = Hand(chosen)
-        flow = writing.modify(hand._calls, "k", lambda x: x + 1, 0)
+        client = ScriptedClient(chosen)
+        flow = writing.modify(client._calls, "k", lambda x: x + 1, 0)
         get = next(flow)
-        get.started_ms, get.deadline_ms, get.answer = 0, 1_000, found(b"c1", 1)
+        get.started_ms, get.deadline_ms, get.answer = 0, 1_000, get_ok(b"c1", 1)
         put = flow.send(get)
         put.deadline_ms, put.asked_ms, put.ended_ms = 1_000, 799, 800
         put.answer = conflict(b"c2", 5)
@@ -311,57 +313,59 @@ def test_modify_near_its_deadline_raises_unapplied_unless_it_can_merge() -> None
 
 
 def test_modify_of_an_absent_key_starts_from_the_default() -> None:
-    hand = Hand()
-    assert hand.modify(lambda x: [*x, 1], found(b"c0"), written(b"c1"), default=[]) == [1]
+    client = ScriptedClient()
+    assert client.modify(lambda x: [*x, 1], get_ok(b"c0"), put_ok(b"c1"), default=[]) == [1]
 
 
 def test_modify_merges_siblings_before_and_after() -> None:
-    hand = Hand(max)
-    answers = (found(b"c1", 1, 5), written(b"c2", 6, 9), written(b"c3"))
-    assert hand.modify(lambda x: x + 1, *answers) == 9
-    assert [op.params.payload for op in hand.ops[1:]] == [CODER.encode("k", v) for v in (6, 9)]
-    assert hand.last == (m.CAUSAL, b"c2", 9)
+    client = ScriptedClient(max)
+    answers = (get_ok(b"c1", 1, 5), put_ok(b"c2", 6, 9), put_ok(b"c3"))
+    assert client.modify(lambda x: x + 1, *answers) == 9
+    assert [op.params.payload for op in client.ops[1:]] == [CODER.encode("k", v) for v in (6, 9)]
+    assert client.last == (m.CAUSAL, b"c2", 9)
 
 
 def test_modify_without_a_merge_raises_only_before_its_write() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     with pytest.raises(dynamo.ConflictError) as before:
-        hand.modify(lambda x: x, found(b"c1", 1, 2))
+        client.modify(lambda x: x, get_ok(b"c1", 1, 2))
     assert not before.value.maybe_applied
-    assert hand.modify(lambda x: x + 1, found(b"c1", 1), written(b"c2", 2, 7)) == 2
+    assert client.modify(lambda x: x + 1, get_ok(b"c1", 1), put_ok(b"c2", 2, 7)) == 2
 
 
 def test_modify_leaves_siblings_to_the_next_reader_once_its_change_is_stored() -> None:
-    hand = Hand(max)
-    assert hand.modify(lambda x: x + 1, found(b"c1", 1), *[written(b"c", 2, 5)] * 2) == 5
-    assert hand.last == (m.CAUSAL, b"c", 5)
+    client = ScriptedClient(max)
+    assert client.modify(lambda x: x + 1, get_ok(b"c1", 1), *[put_ok(b"c", 2, 5)] * 2) == 5
+    assert client.last == (m.CAUSAL, b"c", 5)
 
 
 def test_modify_keeps_the_ttl_unless_given_a_new_one() -> None:
     payload = CODER.encode("k", 1)
     ends = m.GetOk(1, b"c1", [[1_000, payload, 61_000]], ["n1", "n2"])
     for ttl, expected in ((None, 60_000), (5, 5_000)):
-        hand = Hand()
-        hand.run(
-            writing.modify(hand._calls, "k", lambda x: x + 1, 0, WriteOptions(ttl=ttl)),
+        client = ScriptedClient()
+        client.run(
+            writing.modify(client._calls, "k", lambda x: x + 1, 0, WriteOptions(ttl=ttl)),
             ends,
-            written(b"c2"),
+            put_ok(b"c2"),
         )
-        assert hand.ops[-1].params.ttl_ms == expected
-        assert bool(hand.ops[-1].flags & m.KEEP_TTL) is (ttl is None)
+        assert client.ops[-1].params.ttl_ms == expected
+        assert bool(client.ops[-1].flags & m.KEEP_TTL) is (ttl is None)
 
 
 def test_pop_and_setdefault_retry_after_a_concurrent_write() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     assert (
-        hand.run(
-            writing.pop(hand._calls, "k", N), found(b"c1", 1), conflict(b"c2", 2), written(b"c3")
+        client.run(
+            writing.pop(client._calls, "k", N), get_ok(b"c1", 1), conflict(b"c2", 2), put_ok(b"c3")
         )
         == 2
     )
-    assert hand.last == (m.AUTO, b"c2", None)
+    assert client.last == (m.AUTO, b"c2", None)
     assert (
-        hand.run(writing.setdefault(hand._calls, "k", 1), found(b"c0"), conflict(b"c1", "theirs"))
+        client.run(
+            writing.setdefault(client._calls, "k", 1), get_ok(b"c0"), conflict(b"c1", "theirs")
+        )
         == "theirs"
     )
 
@@ -371,7 +375,7 @@ def test_pop_and_setdefault_retry_after_a_concurrent_write() -> None:
 
 def test_overlapping_get_does_not_overwrite_the_context_of_a_newer_put() -> None:
     memory = ContextCache()
-    began = moment()
+    began = logical_time()
     memory.put(b"k", b"c1")
     memory.read(b"k", began, b"c0")
     seen = memory.get(b"k")
@@ -382,7 +386,7 @@ def test_overlapping_get_does_not_overwrite_the_context_of_a_newer_put() -> None
 def test_context_cache_evicts_the_least_recently_used_key() -> None:
     memory = ContextCache(limit=3)
     for name in (b"a", b"b", b"c", b"a", b"d"):
-        memory.read(name, moment(), b"ctx")
+        memory.read(name, logical_time(), b"ctx")
     assert len(memory) == 3
     assert memory.get(b"b") is None
     assert memory.get(b"a") is not None
@@ -412,16 +416,16 @@ def run_batch(flow: Any, answer: Callable[[Op], Any], together: list[int]) -> An
 
 
 def test_get_many_sorts_keys_into_found_missing_and_failed() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     keys = ["found", "missing", "broken", 7, ""]
 
     def answer(op: Op) -> Any:
         name = op.key[-5:]
         if name == b"roken":
             return dynamo.QuorumTimeout("too late")
-        return found(b"c", "v") if name == b"found" else found(b"c")
+        return get_ok(b"c", "v") if name == b"found" else get_ok(b"c")
 
-    results = run_batch(operations.get_many(hand._calls, keys, ReadOptions()), answer, [])
+    results = run_batch(operations.get_many(client._calls, keys, ReadOptions()), answer, [])
     assert results.found == {"found": "v"}
     assert results.missing == ["missing"]
     assert {key: type(error) for key, error in results.failed.items()} == {
@@ -432,18 +436,18 @@ def test_get_many_sorts_keys_into_found_missing_and_failed() -> None:
 
 
 def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     items = {"a": 1, "b": 2}
 
     def answer(op: Op) -> Any:
-        return dynamo.QuorumTimeout("late") if op.key[-1:] == b"b" else written(b"c")
+        return dynamo.QuorumTimeout("late") if op.key[-1:] == b"b" else put_ok(b"c")
 
     results = run_batch(
-        operations.put_many(hand._calls, items, dynamo.AUTO, WriteOptions(), False), answer, []
+        operations.put_many(client._calls, items, dynamo.AUTO, WriteOptions(), False), answer, []
     )
     assert isinstance(results.found["a"], dynamo.Written)
     assert isinstance(results.failed["b"], dynamo.QuorumTimeout)
-    flow = operations.put_many(hand._calls, items, dynamo.AUTO, WriteOptions(), True)
+    flow = operations.put_many(client._calls, items, dynamo.AUTO, WriteOptions(), True)
     with pytest.raises(dynamo.BatchError) as caught:
         run_batch(flow, answer, [])
     assert set(caught.value.failed) == {"b"}
@@ -456,18 +460,18 @@ def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> No
 
 
 def test_batch_bounds_operations_and_bytes_in_flight() -> None:
-    hand = Hand()
+    client = ScriptedClient()
     together: list[int] = []
     keys = [f"k{i}" for i in range(2_000)]
-    flow = operations.get_many(hand._calls, keys, ReadOptions())
-    results = run_batch(flow, lambda op: found(b"c", 1), together)
+    flow = operations.get_many(client._calls, keys, ReadOptions())
+    results = run_batch(flow, lambda op: get_ok(b"c", 1), together)
     assert len(results.found) == 2_000
     assert max(together) == 512
     big = {f"k{i}": b"x" * (4 << 20) for i in range(12)}
     together = []
     run_batch(
-        operations.put_many(hand._calls, big, None, WriteOptions(), False),
-        lambda op: written(b"c"),
+        operations.put_many(client._calls, big, None, WriteOptions(), False),
+        lambda op: put_ok(b"c"),
         together,
     )
     assert max(together) <= 5
@@ -479,26 +483,26 @@ def test_batch_bounds_operations_and_bytes_in_flight() -> None:
 @pytest.mark.parametrize("key", [1, None, 1.5, ("a",), ["a"], bytearray(b"a")])
 def test_keys_of_other_types_are_refused_and_never_coerced(key: Any) -> None:
     with pytest.raises(TypeError, match="keys must be str or bytes") as caught:
-        Hand().put(1, key=key)
+        ScriptedClient().put(1, key=key)
     assert isinstance(caught.value, dynamo.DynamoError)
 
 
 @pytest.mark.parametrize("key", ["", b"", "\ud800"])
 def test_empty_or_unencodable_keys_are_rejected(key: Any) -> None:
     with pytest.raises(ValueError) as caught:
-        Hand().put(1, key=key)
+        ScriptedClient().put(1, key=key)
     assert isinstance(caught.value, dynamo.DynamoError)
 
 
 @pytest.mark.parametrize("context", ["token", b"raw", 0])
 def test_a_context_of_another_type_is_refused(context: Any) -> None:
     with pytest.raises(TypeError, match="AUTO"):
-        Hand().put(1, context=context)
+        ScriptedClient().put(1, context=context)
 
 
 def test_non_callable_merge_is_rejected() -> None:
     with pytest.raises(dynamo.ConfigurationError, match="merge"):
-        Hand().get(found(b"c", 1, 2), merge="newest")
+        ScriptedClient().get(get_ok(b"c", 1, 2), merge="newest")
 
 
 def test_typed_bucket_rejects_a_wrong_type_and_keeps_the_old_value() -> None:
@@ -566,12 +570,12 @@ def test_by_field_allows_missing_fields_and_rejects_scalars() -> None:
 
 def test_undecided_merge_raises_conflict_error() -> None:
     one, two = {"name": "Ada"}, {"name": "Eve"}
-    hand = Hand(merge.by_field({"n": max}))
+    client = ScriptedClient(merge.by_field({"n": max}))
     with pytest.raises(dynamo.ConflictError) as caught:
-        hand.get(found(b"c2", one, two))
+        client.get(get_ok(b"c2", one, two))
     assert caught.value.siblings == [one, two]
     with pytest.raises(dynamo.ConflictError):
-        hand.modify(lambda user: user, found(b"c4", one, two))
+        client.modify(lambda user: user, get_ok(b"c4", one, two))
 
 
 def test_longest_and_newest() -> None:
@@ -581,7 +585,7 @@ def test_longest_and_newest() -> None:
 
 
 def test_dict_union_on_a_put_prefers_the_value_being_put() -> None:
-    hand = Hand(merge.union)
-    hand.put({"a": 1}, written(b"c", {"a": 1}, {"a": 0}))
-    hand.put({"a": 2}, written(b"d"))
-    assert hand.last[2] == {"a": 2}
+    client = ScriptedClient(merge.union)
+    client.put({"a": 1}, put_ok(b"c", {"a": 1}, {"a": 0}))
+    client.put({"a": 2}, put_ok(b"d"))
+    assert client.last[2] == {"a": 2}

@@ -116,18 +116,18 @@ def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -
     kv.fail("bad", dynamo.DiskFull, times=None)
     items = {"good": 1, "bad": 2}
 
-    def told() -> list[str]:
+    def logged() -> list[str]:
         gc.collect()
-        found = [f"{each.name} {each.levelname} {each.getMessage()}" for each in caplog.records]
+        lines = [f"{each.name} {each.levelname} {each.getMessage()}" for each in caplog.records]
         caplog.clear()
-        return found
+        return lines
 
     kv.put_many(items)
-    (line,) = told()
+    (line,) = logged()
     assert line.startswith("dynamo.client ERROR 1 of 2 keys failed, the first with: write to 'bad'")
     assert f"{__file__}:" in line
     assert kv.get_many(items).found == {"good": 1}  # using only `found` does not count as checking
-    assert len(told()) == 1
+    assert len(logged()) == 1
 
     async def story() -> None:
         async with FakeAsyncClient() as other:
@@ -135,9 +135,9 @@ def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -
             await other.delete_many(items)
 
     asyncio.run(story())
-    assert len(told()) == 1
+    assert len(logged()) == 1
     pickle.loads(pickle.dumps(kv.put_many(items)))  # the unpickled copy is never checked
-    assert len(told()) == 1
+    assert len(logged()) == 1
 
 
 def checked(results: dynamo.Results) -> None:
