@@ -80,8 +80,8 @@ def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
 
-    def sent(calls: Any, op: Op, memory: Any) -> Any:
-        answer = yield from real(calls, op, memory)
+    def sent(calls: Any, op: Op, contexts: Any) -> Any:
+        answer = yield from real(calls, op, contexts)
         if isinstance(answer, m.Conflict):
             op.uncertain = False
         return answer
