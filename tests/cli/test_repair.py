@@ -69,12 +69,11 @@ def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> No
         assert [x["rate_bytes_per_s"] for x in result["nodes"]] == [int(change[-1]) << 20] * 4
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "words",
     ["status --rate 2", "pause --node n1", "resume --read", "--dry-run --rate 2"],
 )
-def test_inapplicable_option_is_rejected(ring: Ring, words: str, capsys: Out) -> None:
+def test_inapplicable_option_is_rejected(words: str, capsys: Out) -> None:
     """Ignoring it would let an operator believe that repair had been throttled."""
     _, error = run_text(capsys, "repair", *words.split(), code=exits.USAGE)
     assert "cannot be used with" in error

@@ -235,7 +235,7 @@ def test_any_user_can_control_nodes_started_by_another(path: Path) -> None:
     with one(path) as ring, ring.client(timeout=20) as kv:
         kv["a"] = 1
         ring.pause("n1")
-        assert user.ask("ring._process('n1').answers") == "False"
+        assert user.ask("ring._process('n1').is_responsive") == "False"
         assert user.ask("ring.start('n1')") == "None"
         assert kv["a"] == 1
         ring.kill("n1")
@@ -358,13 +358,13 @@ def test_ring_held_only_by_forks_of_a_killed_process_can_be_opened(path: Path) -
 def test_inherited_pid_file_lock_does_not_count_as_a_running_process(tmp_path: Path) -> None:
     file = PidFile(tmp_path / "node.pid")
     process = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
-    held = file.take()
-    file.name(held, process.pid)
+    held = file.acquire()
+    file.record_pid(held, process.pid)
     assert (file.runs, file.pid) == (True, process.pid)
-    assert file.take() == -1
+    assert file.acquire() == -1
     process.communicate()
     assert (file.runs, file.pid) == (False, 0)
-    again = file.take()
+    again = file.acquire()
     assert again >= 0
     for descriptor in (held, again):
         os.close(descriptor)
