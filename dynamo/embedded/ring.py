@@ -25,7 +25,6 @@ from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
 from dynamo.embedded.layout import NodeEntry
-from dynamo.embedded.lifecycle import REQUEST_S as REQUEST_S
 from dynamo.embedded.lifecycle import RingLifecycle
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 

@@ -25,8 +25,9 @@ from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.layout import NodeEntry
+from dynamo.embedded.lifecycle import REQUEST_S
 from dynamo.embedded.processes import NodeFailed, NodeProcess
-from dynamo.embedded.ring import REQUEST_S, Ring
+from dynamo.embedded.ring import Ring
 
 from .links import Command, How
 
