@@ -188,7 +188,8 @@ def test_per_call_merge_is_not_written_back_unless_asked() -> None:
 
 def test_a_failed_write_back_does_not_fail_the_get() -> None:
     client = ScriptedClient(max)
-    assert client.get(get_ok(b"c2", 1, 2), dynamo.QuorumTimeout("late")) == 2  # type: ignore[arg-type]
+    timeout: Any = dynamo.QuorumTimeout("late")
+    assert client.get(get_ok(b"c2", 1, 2), timeout) == 2
     client.put(3, put_ok(b"c3"))
     assert client.last == (m.CAUSAL, b"c2", 3)
 
