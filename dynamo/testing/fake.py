@@ -50,9 +50,9 @@ class FaultInjection(View[T]):
     __slots__ = ()
 
     def __init__(
-        self, driver: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
+        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
-        super().__init__(driver, options, coder, merge, name)
+        super().__init__(core, options, coder, merge, name)
         self._transport.decoders.setdefault(name, coder.decode)
 
     @property

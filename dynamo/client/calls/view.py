@@ -32,11 +32,11 @@ class View(Generic[T]):
     __slots__ = ("_calls", "_core", "name")
 
     def __init__(
-        self, driver: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
+        self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
-        self._core = driver
-        driver.callers.shared.archive.set_budget(options.max_context_bytes)
-        self._calls = CallContext(driver, driver.clock, options, coder, merge, bucket_prefix(name))
+        self._core = core
+        core.callers.shared.archive.set_budget(options.max_context_bytes)
+        self._calls = CallContext(core, core.clock, options, coder, merge, bucket_prefix(name))
         self.name = name
 
     def __repr__(self) -> str:
