@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dynamo.admin.transport import AdminTransport, Pin
     from dynamo.client.api.blocking import Client
     from dynamo.client.options import Options
-    from dynamo.client.protocol.other_rings import RingId
+    from dynamo.client.protocol.ring_identity import RingId
     from dynamo.core.base.messages import RingIs
 
 # The default timeout for node queries.
@@ -109,7 +109,7 @@ class AdminConnection:
         The result is not cached, because nodes may be replaced while a caller waits.
         """
         from dynamo.client.calls.converged import unpack_owners
-        from dynamo.client.protocol.other_rings import RingId
+        from dynamo.client.protocol.ring_identity import RingId
 
         seeds = self.seeds()
         responses = self.transport.ring(seeds, self.query_timeout) or self.transport.ring(

@@ -48,7 +48,7 @@ def select_keys(
     return KeySelection(
         bucket.name.encode(),
         os.fsencode(prefix or ""),
-        frozenset(map(bucket._full, keys)),
+        frozenset(map(bucket._calls.full_key, keys)),
         os.fsencode(group or ""),
     )
 

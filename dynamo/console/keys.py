@@ -23,6 +23,7 @@ from dynamo.client.formatting import entry_text, key_arg, size_text, value_text
 from dynamo.client.options import bucket_name
 from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import ScanParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
@@ -105,7 +106,9 @@ def _pages(
     denials: list[AccessDenied] = []
 
     def request(partition: int, node: str) -> Flow[m.ScanIs]:
-        fields = (partition, survey.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1)
+        fields = ScanParams(
+            partition, survey.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1
+        )
         op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
         yield op
         page: m.ScanIs = answered(op)

@@ -95,5 +95,5 @@ class _Payloads(Coder):
 
 
 def _undecoded(client: AsyncClient) -> AsyncClient:
-    client._coder = _Payloads()
+    client._calls.coder = _Payloads()
     return client

@@ -42,7 +42,7 @@ def _steps(view: AsyncBucket[bytes], operations: list[schemas.Operation]) -> lis
     for index, operation in enumerate(operations):
         try:
             key = _key(operation.key)
-            if (full := view._full(key)) in steps:
+            if (full := view._calls.full_key(key)) in steps:
                 raise ValueError(f"the key {key!r:.60} appears twice")
             steps[full] = _step(key, operation)
         except (HttpError, DynamoError, ValueError) as error:

@@ -50,7 +50,7 @@ class Call:
         self.receive = receive
         self.buffered = 0
         bucket = query["bucket"].decode(errors="surrogateescape")  # the client rejects non-UTF-8
-        view: AsyncBucket[bytes] = client._derived(client._options, client._coder, None, bucket)
+        view: AsyncBucket[bytes] = client._derived(name=bucket)
         if options := {name: query[name] for name in parameters.OPTIONS if name in query}:
             view = view.with_options(**options)
         self.view = view.group(query["group"]) if "group" in query else view

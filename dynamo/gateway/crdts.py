@@ -45,6 +45,6 @@ async def update_set(call: Call) -> Response:
     collector = changes.SetChanges([], collected.extend)
     collector.discard(*body.remove)
     collector.add(*body.add)
-    flow = changes.update(call.view, call.key(), cv.SET, collected, call.query.get("ttl"))
-    await call.view._carry_out(flow)
+    flow = changes.update(call.view._calls, call.key(), cv.SET, collected, call.query.get("ttl"))
+    await call.view._core.run(flow)
     return Response(None, 204)

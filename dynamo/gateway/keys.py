@@ -9,6 +9,8 @@ import msgspec
 from starlette.responses import Response
 
 from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.operations import put_keeping_expiry
 from dynamo.client.calls.results import Entry, Written, etag_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.deadlines import deadline
@@ -95,8 +97,8 @@ class Write(NamedTuple):
             if none_match is None and match and len(match) == 1 and match[0].startswith('"'):
                 return await self._send(view, AUTO, match[0].strip('"'))
         except PreconditionFailed:
-            raise conditions.failed(view._has_switched()) from None
-        with deadline(view._options.timeout_ms / 1000):
+            raise conditions.failed(view._calls.has_switched_ring()) from None
+        with deadline(view._calls.options.timeout_ms / 1000):
             return await self._apply_to_any_match(view)
 
     async def _apply_to_any_match(self, view: AsyncBucket[bytes]) -> Written:
@@ -105,7 +107,7 @@ class Write(NamedTuple):
             entry = await view.read(self.key)
             state = entry.etag, entry.exists
             if not (self.required.is_match(*state) and self.required.is_none_match(*state)):
-                raise conditions.failed(view._has_switched())
+                raise conditions.failed(view._calls.has_switched_ring())
             try:
                 return await self._send(view, AUTO, entry.etag)
             except PreconditionFailed:
@@ -117,8 +119,8 @@ class Write(NamedTuple):
         if self.payload is None:
             return await view.delete(self.key, context=context, if_match=etag)
         if self.keep_ttl:
-            tail = view._put_tail(None, None, None, None, self.ttl)
-            flow = view._put_keeping_expiry(self.key, self.payload, context, etag, tail)
+            options = WriteOptions(ttl=self.ttl)
+            flow = put_keeping_expiry(view._calls, self.key, self.payload, context, options, etag)
             written: Written = await view._core.run(flow)
             return written
         return await view.put(self.key, self.payload, context=context, if_match=etag, ttl=self.ttl)

@@ -14,6 +14,7 @@ from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
@@ -33,24 +34,24 @@ class RightsCache:
     async def check_write(self, view: AsyncBucket[bytes], key: SortKey) -> None:
         """Raise AccessDenied if the key may not be written."""
         rights = await self._rights(view)
-        if rights is not None and not rights.covers(WRITE, view._full(key)):
+        if rights is not None and not rights.covers(WRITE, view._calls.full_key(key)):
             raise AccessDenied(rights.denial(WRITE))
 
     async def check_batch(self, view: AsyncBucket[bytes]) -> None:
         """Raise AccessDenied if no operation on any key of the bucket or group is permitted."""
         rights = await self._rights(view)
-        if rights is None or rights.covers(READ, view._group or view._prefix):
+        if rights is None or rights.covers(READ, view._calls.group_prefix or view._calls.prefix):
             return  # the other data roles include READ
-        if view._group or not rights.covers_part(READ, view._prefix):
+        if view._calls.group_prefix or not rights.covers_part(READ, view._calls.prefix):
             raise AccessDenied(rights.denial(READ))
 
     async def _rights(self, view: AsyncBucket[bytes]) -> Rights | None:
-        file = view._options.key
+        file = view._calls.options.key
         if not file:
             return None
         expires_s, rights = self._cached.get(file, (0.0, None))
         if time.monotonic() >= expires_s:
-            rights = await view._carry_out(_fetch(view))
+            rights = await view._core.run(_fetch(view))
             self._cached[file] = (
                 time.monotonic() + (CACHE_S if rights else UNSUPPORTED_CACHE_S),
                 rights,
@@ -60,11 +61,11 @@ class RightsCache:
 
 def _fetch(view: AsyncBucket[bytes]) -> Flow[Rights | None]:
     """Return None if the node does not report rights. Raises AccessDenied for a revoked key."""
-    until, tries = view._until(None), view._options.tries
-    op = Op(m.Status, b"", until, (str(reports.RIGHTS),), tries=tries)
+    until, tries = view._calls.deadline_ms(), view._calls.options.tries
+    op = Op(m.Status, b"", until, StatusParams(str(reports.RIGHTS)), tries=tries)
     yield op
     if isinstance(op.error, AccessDenied):  # older nodes require the metrics role for this query
-        ping = Op(m.Ring, b"", until, (0,), tries=tries)
+        ping = Op(m.Ring, b"", until, RingParams(), tries=tries)
         yield ping
         answered(ping)
         return None

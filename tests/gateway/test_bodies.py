@@ -184,6 +184,6 @@ class TestUnderAMemoryCap:
         payload = b"\x01" + nested(6, 200, auto.encode(bytes(3 * MIB)))
         assert capped.put("/keys/k", payload, content_type=STORED).status == 400
         raw = Raw(kv)
-        raw.run(raw.put(kv._full("k"), payload, b""))
+        raw.run(raw.put(kv._calls.full_key("k"), payload, b""))
         assert capped.get("/keys/k").body == payload
         assert "preview" in capped.get("/keys/k?format=entry").json()["siblings"][0]

@@ -72,7 +72,7 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
 def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
     """Encode a bucket, the --group if given, and a key as a full key."""
     if shell.group is not None or not isinstance(key, str | bytes):
-        return shell.bucket(bucket)._full(key)
+        return shell.bucket(bucket)._calls.full_key(key)
     return encode_key(shell.connection.options().bucket if bucket is None else bucket, key)
 
 

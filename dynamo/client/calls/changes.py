@@ -192,12 +192,11 @@ def describe_update(payload: bytes) -> list[str]:
 
 
 def update(
-    calls: Any, key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
+    calls: CallContext, key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
 ) -> Flow[None]:
     """Send changes to a node, which applies them atomically."""
     if not changes:
         return
-    calls = getattr(calls, "_calls", calls)
     full, until, context = calls.full_key(key), calls.deadline_ms(), b""
     if any(verb == cv.REMOVE for _, verb, *_ in changes):
         stored, context = yield from _read(calls, key, full, until, kind)

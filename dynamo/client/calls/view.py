@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from dynamo.client.calls import operations
-from dynamo.client.calls.call_context import CallContext, ValueCoder, WriteOptions, checked_merge
+from dynamo.client.calls.call_context import CallContext, ValueCoder, checked_merge
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import KeyInvalid, KeyTooLong, WrongType
 from dynamo.client.merge import Merge
@@ -118,28 +117,3 @@ class View(Generic[T]):
 
     def _view(self) -> Callable[..., Any]:
         raise AssertionError("implemented by each driver")
-
-    # --- for the gateway and the commands -----------------------------------------------------
-
-    _options = property(lambda self: self._calls.options)
-    _group = property(lambda self: self._calls.group_prefix)
-    _prefix = property(lambda self: self._calls.prefix)
-    _coder = property(lambda self: self._calls.coder, lambda s, x: setattr(s._calls, "coder", x))
-
-    def _carry_out(self, flow: Any) -> Any:
-        return self._core.run(flow)
-
-    def _full(self, key: Key) -> bytes:
-        return self._calls.full_key(key)
-
-    def _until(self, timeout: None) -> int:
-        return self._calls.deadline_ms()
-
-    def _has_switched(self) -> bool:
-        return self._calls.has_switched_ring()
-
-    def _put_tail(self, *options: Any) -> Any:
-        return WriteOptions(*options)
-
-    def _put_keeping_expiry(self, key: Key, value: Any, context: Any, etag: Any, tail: Any) -> Any:
-        return operations.put_keeping_expiry(self._calls, key, value, context, tail, etag)

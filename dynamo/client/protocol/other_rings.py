@@ -15,7 +15,7 @@ from __future__ import annotations
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.op import Node, Op
-from dynamo.client.protocol.ring_identity import RingId as RingId
+from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.wheel import NEVER_MS
 
 ROUND_MS = 100  # the minimum time between rounds

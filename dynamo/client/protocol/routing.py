@@ -10,8 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.client.errors import ConfigurationError, DynamoError
-from dynamo.client.protocol.op import Node as Node
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import Node, Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.routing import Node
+from dynamo.client.protocol.op import Node, Op
 from dynamo.core.coordinator.updates import Update
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import convergent, dvv, packed
