@@ -90,7 +90,7 @@ class Ring(RingLifecycle):
         from dynamo.client.api.blocking import connect
 
         client = connect(self._client_url(via, options), **options)
-        self._adopt(client._core, via)
+        self._adopt(client._driver, via)
         return client
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
@@ -98,7 +98,7 @@ class Ring(RingLifecycle):
         from dynamo.client.api.aio import connect_async
 
         client = connect_async(self._client_url(via, options), **options)
-        self._adopt(client._core, via)
+        self._adopt(client._driver, via)
         return client
 
     def _adopt(self, core: BlockingDriver | AsyncioDriver, via: str | None) -> None:

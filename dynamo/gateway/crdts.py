@@ -46,5 +46,5 @@ async def update_set(call: Call) -> Response:
     collector.discard(*body.remove)
     collector.add(*body.add)
     flow = changes.update(call.view._calls, call.key(), cv.SET, collected, call.query.get("ttl"))
-    await call.view._core.run(flow)
+    await call.view._driver.run(flow)
     return Response(None, 204)

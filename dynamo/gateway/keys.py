@@ -121,7 +121,7 @@ class Write(NamedTuple):
         if self.keep_ttl:
             options = WriteOptions(ttl=self.ttl)
             flow = put_keeping_expiry(view._calls, self.key, self.payload, context, options, etag)
-            written: Written = await view._core.run(flow)
+            written: Written = await view._driver.run(flow)
             return written
         return await view.put(self.key, self.payload, context=context, if_match=etag, ttl=self.ttl)
 

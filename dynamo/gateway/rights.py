@@ -51,7 +51,7 @@ class RightsCache:
             return None
         expires_s, rights = self._cached.get(file, (0.0, None))
         if time.monotonic() >= expires_s:
-            rights = await view._core.run(_fetch(view))
+            rights = await view._driver.run(_fetch(view))
             self._cached[file] = (
                 time.monotonic() + (CACHE_S if rights else UNSUPPORTED_CACHE_S),
                 rights,

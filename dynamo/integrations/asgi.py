@@ -157,7 +157,7 @@ class SessionMiddleware:
     async def _run(self, stored: WebSession, flow: Flow[R]) -> R:
         if isinstance(self._store, Location):
             return await asyncio.to_thread(stored.run, flow)
-        return await self._store._core.run(flow)
+        return await self._store._driver.run(flow)
 
 
 def _cookie(headers: Headers, name: str) -> str | None:

@@ -57,7 +57,7 @@ class FaultInjection(View[T]):
 
     @property
     def _transport(self) -> FakeTransport:
-        return cast(FakeTransport, self._core.transport)
+        return cast(FakeTransport, self._driver.transport)
 
     def _add_rule(
         self,

@@ -171,7 +171,7 @@ async def connected(kv: dynamo.AsyncClient) -> None:
     """
     await kv.ping()
     async with asyncio.timeout(10):
-        while not all(node.reached for node in kv._core.engine.ring.nodes):
+        while not all(node.reached for node in kv._driver.engine.ring.nodes):
             await asyncio.sleep(0.001)
 
 
@@ -381,7 +381,7 @@ def test_ctrl_c_in_the_leading_thread_leaves_the_client_usable() -> None:
         with pytest.raises(KeyboardInterrupt):
             kv.get("k")
         presser.join(5)
-        assert kv._core.engine.in_flight == 0
+        assert kv._driver.engine.in_flight == 0
         fake.answer = None
         kv["k"] = 1
         assert kv["k"] == 1
@@ -402,7 +402,7 @@ def test_closing_ends_calls_of_other_threads() -> None:
         threads = [threading.Thread(target=call, args=(key,)) for key in "abc"]
         for thread in threads:
             thread.start()
-        while kv._core.engine.in_flight < 3:
+        while kv._driver.engine.in_flight < 3:
             time.sleep(0.001)
         kv.close()
         for thread in threads:
@@ -438,7 +438,7 @@ def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
 async def in_flight(kv: dynamo.AsyncClient, count: int) -> None:
     """Wait until the client has `count` requests in flight."""
     async with asyncio.timeout(10):
-        while kv._core.engine.in_flight < count:
+        while kv._driver.engine.in_flight < count:
             await asyncio.sleep(0.001)
 
 
@@ -449,11 +449,11 @@ def test_cancelled_call_is_no_longer_in_flight() -> None:
             one = asyncio.ensure_future(kv.put("k", 1))
             many = asyncio.ensure_future(kv.put_many({f"k{i}": i for i in range(20)}))
             await in_flight(kv, 21)
-            assert kv._core.engine.in_flight == 21
+            assert kv._driver.engine.in_flight == 21
             one.cancel()
             many.cancel()
             await asyncio.gather(one, many, return_exceptions=True)
-            assert kv._core.engine.in_flight == 0
+            assert kv._driver.engine.in_flight == 0
 
     with FakeRing(answer=silent) as fake:
         asyncio.run(story(fake.url))
@@ -564,7 +564,7 @@ def follow(kv: dynamo.Client, changing: Changing) -> None:
 
     def followed() -> bool:
         kv["k"] = "following"
-        return sorted(kv._core._sockets._sockets) == sorted(changing.addresses[1:])
+        return sorted(kv._driver._sockets._sockets) == sorted(changing.addresses[1:])
 
     assert until(followed, 10)
 
@@ -572,7 +572,7 @@ def follow(kv: dynamo.Client, changing: Changing) -> None:
 def test_blocking_client_follows_membership_changes() -> None:
     changing = Changing()
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
-        pool = kv._core._sockets
+        pool = kv._driver._sockets
         kv["k"] = 1
         assert sorted(pool._sockets) == sorted(changing.addresses[:3])
         old = [pool._sockets[address] for address in changing.addresses[:3]]
@@ -624,7 +624,7 @@ def test_asyncio_client_follows_membership_changes() -> None:
 
     async def story(fake: FakeRing) -> None:
         async with dynamo.connect_async(fake.url_of("n1"), timeout=10) as kv:
-            pool = kv._core._sockets
+            pool = kv._driver._sockets
             await kv.put("k", 1)
             changing.moved = True
             await kv.put("k", 2)
@@ -657,7 +657,7 @@ def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
     changing.fake.answer = slow_for_one
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
         kv["k"] = 1
-        pool, gone = kv._core._sockets, changing.addresses[0]
+        pool, gone = kv._driver._sockets, changing.addresses[0]
         slow = threading.Thread(target=lambda: kv.put("slow", 1))
         slow.start()
         changing.moved = True

@@ -321,7 +321,7 @@ if ctypes.PyDLL(None).fork() == 0:
 assert os.wait()[1] == 0
 print(kv["a"])
 kv.close()
-other._core.close()
+other._driver.close()
 """
 
 
@@ -406,7 +406,7 @@ def test_locks_held_by_other_threads_are_reset_after_fork(ring: FakeRing) -> Non
         held, release = threading.Event(), threading.Event()
 
         def hold() -> None:
-            locks = kv._core._lock, kv._core.callers.shared._lock, session.memory._lock
+            locks = kv._driver._lock, kv._driver.callers.shared._lock, session.memory._lock
             with contextlib.ExitStack() as stack:
                 for lock in locks:
                     stack.enter_context(lock)
@@ -464,7 +464,7 @@ def test_asyncio_client_survives_fork_with_an_unsent_request(ring: FakeRing) -> 
         await kv.put("a", 1)
         asking = asyncio.create_task(kv.get("a"))
         await asyncio.sleep(0)
-        assert kv._core._flushing, "the question has not left yet"
+        assert kv._driver._flushing, "the question has not left yet"
         assert in_a_fork(lambda: asyncio.run(kv.get("a"))) == 1
         assert await asking == 1
         await kv.aclose()
@@ -508,7 +508,7 @@ def count(kv: dynamo.AsyncClient) -> Any:
 def an_async_client(ring: FakeRing) -> dynamo.AsyncClient:
     """Return a closed client, which can still be pickled."""
     kv = dynamo.connect_async(ring.url, timeout=10)
-    kv._core.close()
+    kv._driver.close()
     return kv
 
 
@@ -611,7 +611,7 @@ def test_copied_client_shares_the_original_connections(ring: FakeRing) -> None:
         for view in (kv, kv.bucket("other"), an_async_client(ring)):
             for twin in (copy.copy(view), copy.deepcopy({"kv": view})["kv"]):
                 assert type(twin) is type(view)
-                assert twin._core is view._core
+                assert twin._driver is view._driver
                 assert twin.name == view.name
 
 

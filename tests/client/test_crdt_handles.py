@@ -214,17 +214,17 @@ def test_crdt_state_can_be_imported_repeatedly_into_any_ring() -> None:
     with Ring(nodes=3) as old, Ring(nodes=3, seed=1) as new:
         kv, other = old.client(), new.client()
         kv.counter("hits").increment(5)
-        _, [payload] = kv._core.run(Raw(kv).get(full))
+        _, [payload] = kv._driver.run(Raw(kv).get(full))
         kv.counter("hits").increment(1)
         for _ in range(2):
-            other._core.run(Raw(other).put(full, payload, None))
+            other._driver.run(Raw(other).put(full, payload, None))
         other.counter("hits").increment(10)
-        other._core.run(Raw(other).put(full, payload, None))
+        other._driver.run(Raw(other).put(full, payload, None))
         assert other["hits"] == 15
-        kv._core.run(Raw(kv).put(full, payload, None))
+        kv._driver.run(Raw(kv).put(full, payload, None))
         assert kv["hits"] == 6
         with pytest.raises(dynamo.ConfigurationError, match="not a convergent value"):
-            kv._core.run(Raw(kv).put(full, b"\x05broken", None))
+            kv._driver.run(Raw(kv).put(full, b"\x05broken", None))
 
 
 def test_session_reads_its_own_crdt_updates() -> None:

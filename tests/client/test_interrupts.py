@@ -110,8 +110,8 @@ def at_each_place(call: Callable[[], Any], before: Callable[[], Any], after: Cal
 def usable(kv: dynamo.Client) -> None:
     kv["after"] = 1
     assert kv["after"] == 1
-    assert kv._core.engine.in_flight == 0
-    assert not kv._core._sleepers
+    assert kv._driver.engine.in_flight == 0
+    assert not kv._driver._sleepers
 
 
 def descriptors() -> int:
@@ -148,7 +148,7 @@ def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
         usable(kv)
         at_each_place(
             lambda: kv.get("k"),
-            lambda: monkeypatch.setattr(getattr(kv._core, owner), name, interrupted),
+            lambda: monkeypatch.setattr(getattr(kv._driver, owner), name, interrupted),
             lambda: (monkeypatch.undo(), usable(kv)),
         )
 
@@ -176,7 +176,7 @@ def test_interrupted_close_can_be_repeated_and_wakes_waiting_threads() -> None:
         clients[-1].close()
         [outcome] = waiting[-1].join()
         assert isinstance(outcome, dynamo.ClientClosed)
-        assert clients[-1]._core._wakeup_writer.fileno() < 0
+        assert clients[-1]._driver._wakeup_writer.fileno() < 0
 
     with FakeRing(answer=answer) as fake:
         at_each_place(lambda: clients[-1].close(), before, after)
@@ -187,7 +187,7 @@ def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
 ) -> None:
     with FakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
         usable(kv)
-        driver = kv._core
+        driver = kv._driver
         driver._key = key = object()  # type: ignore[assignment]
         for _ in range(2):  # the second time, before it has fetched the ring again
             monkeypatch.setattr(driver._sockets, "flush", interrupted)

@@ -143,11 +143,11 @@ def test_a_batch_sends_after_each_slice_of_finished_operations(blocking: bool) -
 
     async def in_a_loop() -> None:
         async with dynamo.connect_async(ring.url, wait=30) as kv:
-            await kv._core.run_batch(flow(kv._core.engine))
+            await kv._driver.run_batch(flow(kv._driver.engine))
 
     with FakeRing() as ring:
         if blocking:
             with dynamo.connect(ring.url, wait=30) as kv:
-                kv._core.run_batch(flow(kv._core.engine))
+                kv._driver.run_batch(flow(kv._driver.engine))
         else:
             asyncio.run(in_a_loop())

@@ -335,7 +335,7 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
             def knows_the_ring() -> bool:
                 with suppress(dynamo.DynamoError):
                     kv.get("a", timeout=0.05)
-                return kv._core.engine.ring is not None
+                return kv._driver.engine.ring is not None
 
             await_(knows_the_ring)
             for _ in range(2):

@@ -76,7 +76,11 @@ def soak(rounds):
             contexts = application.write()
             if number in (rounds // 5, rounds):
                 rows = [row for host in hosts for _, row in host.disk.scan(OBJECTS)]
-                clients = application, application.kv._core.engine, application.pinned._core.engine
+                clients = (
+                    application,
+                    application.kv._driver.engine,
+                    application.pinned._driver.engine,
+                )
                 simulator = type(ring), type(ring.world), Line, type(next(iter(hosts)).disk)
                 samples.append(
                     {

@@ -63,7 +63,7 @@ def test_a_handler_can_close_the_client(function):
         with interrupted(handler, "thread_driver"), suppress(dynamo.ClientClosed):
             while not closes:  # a response that arrives during the send skips the wait
                 kv["a"] = 1
-        assert kv._core.closed
+        assert kv._driver.closed
 
 
 @pytest.mark.parametrize(

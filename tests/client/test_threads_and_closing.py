@@ -28,7 +28,7 @@ def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
 
             thread = threading.Thread(target=run, daemon=True)
             thread.start()
-            assert until(lambda kv=kv: kv._core.engine.in_flight > 0, 10)
+            assert until(lambda kv=kv: kv._driver.engine.in_flight > 0, 10)
             kv.close()
             thread.join(10)
             assert ended, "it goes on for ever"

@@ -20,7 +20,7 @@ HEADER = '''\
 # Generated from blocking.py. Do not edit: run `python -m tests.support.generate_aio`.
 """The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 '''
-WAITS = re.compile(r"self\._core\.(run|run_batch|run_op)\(")
+WAITS = re.compile(r"self\._driver\.(run|run_batch|run_op)\(")
 CLASSES = [
     "Batch",
     "Bucket",
@@ -76,14 +76,14 @@ BLOCKING_ONLY = (
 ENDING = '''\
     async def aclose(self) -> None:
         """Close the connections. Calls in progress in other tasks raise ClientClosed."""
-        self._core.close()
+        self._driver.close()
 
     async def __aenter__(self) -> AsyncClient:
         if self._calls.options.wait_ms:
             try:
                 await self._wait()
             except BaseException:
-                self._core.close()
+                self._driver.close()
                 raise
         return self
 
@@ -93,7 +93,7 @@ ENDING = '''\
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._core.close()
+        self._driver.close()
 
 
 def connect_async(url: str | None = None, **options: Any) -> AsyncClient:

@@ -375,7 +375,7 @@ def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> No
         assert ring.nodes == newcomers
         assert len(kv.get_many([f"k{at}" for at in range(100)], r="all").found) == 100
         wanted = sorted(str(ring._process(name).client) for name in newcomers)
-        assert soon(lambda: kv["k7"] == 7 and sorted(kv._core.engine.addresses()) == wanted)
+        assert soon(lambda: kv["k7"] == 7 and sorted(kv._driver.engine.addresses()) == wanted)
     with (
         local(nodes=3, path=tmp_path, durability="interval") as ring,
         ring.client(timeout=30) as kv,

@@ -91,7 +91,7 @@ class Batch(Changes[T]):
         trace: TracebackType | None,
     ) -> None:
         if kind is None:
-            self.results = self._view._core.run_batch(self._all())
+            self.results = self._view._driver.run_batch(self._all())
             self.results.check()
 
 
@@ -110,5 +110,5 @@ class AsyncBatch(Changes[T]):
         trace: TracebackType | None,
     ) -> None:
         if kind is None:
-            self.results = await self._view._core.run_batch(self._all())
+            self.results = await self._view._driver.run_batch(self._all())
             self.results.check()

@@ -57,7 +57,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
     __slots__ = ()
 
-    _core: BlockingDriver
+    _driver: BlockingDriver
 
     _unpickled_driver = UnpickledDriver
 
@@ -107,7 +107,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         QuorumTimeout if too few replicas respond.
         """
         options = ReadOptions(r, pr, sloppy, timeout)
-        return self._core.run(operations.get(self._calls, key, default, options, merge))
+        return self._driver.run(operations.get(self._calls, key, default, options, merge))
 
     def read(
         self,
@@ -124,7 +124,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
         flow = operations.read(self._calls, key, ReadOptions(r, pr, sloppy, timeout))
-        return self._core.run(explained(flow) if explain else flow)
+        return self._driver.run(explained(flow) if explain else flow)
 
     def put(
         self,
@@ -154,7 +154,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """
         options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put(self._calls, key, value, context, options, if_match)
-        return self._core.run(explained(flow) if explain else flow)
+        return self._driver.run(explained(flow) if explain else flow)
 
     @one_key
     def delete(
@@ -173,7 +173,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """Delete a key. A missing key is not an error. The options are those of `put`."""
         options = WriteOptions(w, pw, sloppy, durable, timeout=timeout)
         flow = operations.delete(self._calls, key, context, options, if_match)
-        return self._core.run(explained(flow) if explain else flow)
+        return self._driver.run(explained(flow) if explain else flow)
 
     def add(
         self,
@@ -190,7 +190,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         during failures several can succeed, and their values become siblings.
         """
         options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
-        return self._core.run(conditional.add(self._calls, key, value, options))
+        return self._driver.run(conditional.add(self._calls, key, value, options))
 
     def touch(
         self,
@@ -206,7 +206,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         failures. Siblings are merged, or raise ConflictError if there is no merge function.
         """
         options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
-        return self._core.run(conditional.touch(self._calls, key, options))
+        return self._driver.run(conditional.touch(self._calls, key, options))
 
     def ttl(
         self, key: Key, *, r: Level | None = None, timeout: Seconds | None = None
@@ -216,7 +216,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         Raises KeyMissing if the key has no value.
         """
         options = ReadOptions(r=r, timeout=timeout)
-        return self._core.run(conditional.time_left(self._calls, key, options))
+        return self._driver.run(conditional.time_left(self._calls, key, options))
 
     def modify(
         self,
@@ -237,7 +237,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         create siblings. The existing expiry is kept unless `ttl` is given.
         """
         options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
-        value: T = self._core.run(writing.modify(self._calls, key, fn, default, options, merge))
+        value: T = self._driver.run(writing.modify(self._calls, key, fn, default, options, merge))
         return value
 
     @overload
@@ -249,14 +249,14 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         One of several racing clients gets the value, or one per side of a network partition.
         """
-        return self._core.run(writing.pop(self._calls, key, default))
+        return self._driver.run(writing.pop(self._calls, key, default))
 
     def setdefault(self, key: Key, value: T) -> T:
         """Return the key's value. If it has none, store and return `value`.
 
         One of several racing clients stores its value, or one per side of a network partition.
         """
-        current: T = self._core.run(writing.setdefault(self._calls, key, value))
+        current: T = self._driver.run(writing.setdefault(self._calls, key, value))
         return current
 
     def get_many(
@@ -277,7 +277,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """
         options = ReadOptions(r, pr, sloppy, timeout)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
-        results = self._core.run_batch(flow)
+        results = self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
 
     def put_many(
@@ -297,7 +297,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """Store many keys concurrently, not atomically. Each has its own result and timeout."""
         options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
-        results = self._core.run_batch(flow)
+        results = self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
 
     def delete_many(
@@ -313,7 +313,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
         options = WriteOptions(w=w, durable=durable, timeout=timeout)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
-        results = self._core.run_batch(flow)
+        results = self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
 
     def delete_all(
@@ -329,7 +329,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
         """
-        return self._core.run_batch(operations.delete_all(self._calls, prefix, rate, progress))
+        return self._driver.run_batch(operations.delete_all(self._calls, prefix, rate, progress))
 
     def batch(self) -> Batch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -467,14 +467,14 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
-        answered(self._core.run_op(op))
+        answered(self._driver.run_op(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
         op = StartupOp(m.Ring, b"", until, RingParams())
-        answered(self._core.run_op(op))
+        answered(self._driver.run_op(op))
 
     def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas are in sync and no hints are pending.
@@ -482,18 +482,18 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
         `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
-        self._core.run_batch(operations.wait_converged(self._calls, timeout, bucket))
+        self._driver.run_batch(operations.wait_converged(self._calls, timeout, bucket))
 
     def properties(self) -> Properties:
         """Return this bucket's conflict handling, type, default consistency levels and TTL."""
-        return self._core.run(buckets.read(self._calls))
+        return self._driver.run(buckets.read(self._calls))
 
     def set_properties(self, **properties: Any) -> Properties:
         """Set bucket properties for all clients, such as `conflicts="newest"` or `ttl=3600`.
 
         None restores a default. An invalid property raises ConfigurationError and changes nothing.
         """
-        return self._core.run(buckets.change(self._calls, properties))
+        return self._driver.run(buckets.change(self._calls, properties))
 
     # --- CRDTs ----------------------------------------------------------------------------------
 
@@ -529,7 +529,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     # --- dict-style access --------------------------------------------------------------------
 
     def __getitem__(self, key: Key) -> T:
-        return cast(T, self._core.run(operations.get_item(self._calls, key)))
+        return cast(T, self._driver.run(operations.get_item(self._calls, key)))
 
     def __setitem__(self, key: Key, value: T) -> None:
         self.put(key, value)
@@ -538,7 +538,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         self.delete(key)
 
     def __contains__(self, key: Key) -> bool:
-        return self._core.run(operations.contains(self._calls, key))
+        return self._driver.run(operations.contains(self._calls, key))
 
     def __bool__(self) -> bool:
         return True
@@ -567,7 +567,7 @@ class Client(Bucket[Any]):
 
     def close(self) -> None:
         """Close the connections. Calls in progress in other threads raise ClientClosed."""
-        self._core.close()
+        self._driver.close()
 
     def __enter__(self) -> Client:
         return self

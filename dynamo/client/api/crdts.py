@@ -52,10 +52,10 @@ class _Requests:
 
     def put(self, changes: list[Change]) -> Any:
         flow = update(self._view._calls, self._key, self._kind, changes, self._ttl)
-        return self._view._core.run(flow)
+        return self._view._driver.run(flow)
 
     def get(self) -> Any:
-        return self._view._core.run(value(self._view._calls, self._key, self._kind))
+        return self._view._driver.run(value(self._view._calls, self._key, self._kind))
 
     def __repr__(self) -> str:
         return f"<{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}>"

@@ -55,14 +55,14 @@ class Picklable:
     __slots__ = ()
 
     if TYPE_CHECKING:
-        _core: Any
+        _driver: Any
         _calls: CallContext
         name: str
 
     _unpickled_driver: ClassVar[type[_UnpickledBase]]  # differs per driver
 
     def __reduce__(self) -> Any:
-        ident = getattr(self._core, "ident", None)
+        ident = getattr(self._driver, "ident", None)
         if ident is None:
             raise WrongType(
                 f"a {type(self).__name__} cannot be pickled, because its data is in this process: "
@@ -140,16 +140,16 @@ class _UnpickledBase:
         self.clock = SystemClock()
         self.closed = False
         self._options = options
-        self._core: BlockingDriver | AsyncioDriver | None = None
+        self._driver: BlockingDriver | AsyncioDriver | None = None
 
     @property
     def metrics(self) -> ClientMetrics:
         """The combined metrics of all clients that share the connections."""
-        return ClientMetrics() if self._core is None else self._core.metrics
+        return ClientMetrics() if self._driver is None else self._driver.metrics
 
     @property
     def engine(self) -> Engine | None:
-        return None if self._core is None else self._core.engine
+        return None if self._driver is None else self._driver.engine
 
     def close(self) -> None:
         """Reject further calls, leaving the shared connections open."""
@@ -163,7 +163,7 @@ class _UnpickledBase:
 class UnpickledDriver(_UnpickledBase):
     """The driver of an unpickled blocking client."""
 
-    _core: BlockingDriver | None
+    _driver: BlockingDriver | None
 
     def run(self, flow: Flow[R]) -> R:
         """Execute a flow in this thread."""
@@ -179,9 +179,9 @@ class UnpickledDriver(_UnpickledBase):
 
     def _shared(self) -> BlockingDriver:
         self._check()
-        if self._core is None:
-            self._core = _shared_drivers.get(self.ident, self._options)
-        return self._core
+        if self._driver is None:
+            self._driver = _shared_drivers.get(self.ident, self._options)
+        return self._driver
 
 
 class _SharedDrivers:
@@ -241,7 +241,7 @@ class UnpickledAsyncioDriver(_UnpickledBase):
     def _shared(self) -> _LoopDriver:
         self._check()
         shared = _loop_drivers.get(self.ident, self._options)
-        self._core = shared.driver
+        self._driver = shared.driver
         return shared
 
 

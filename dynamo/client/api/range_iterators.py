@@ -37,8 +37,8 @@ class Range(_Range[T]):
         while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopIteration
-            self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
-        self._binding.check(self._group._core)
+            self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
+        self._binding.check(self._group._driver)
         return scanned_entry(self._group._calls, scanned)
 
 
@@ -54,6 +54,6 @@ class AsyncRange(_Range[T]):
         while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopAsyncIteration
-            await self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
-        self._binding.check(self._group._core)
+            await self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
+        self._binding.check(self._group._driver)
         return scanned_entry(self._group._calls, scanned)

@@ -89,13 +89,13 @@ def lenient(bucket: Bucket[Any]) -> Bucket[Any]:
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
-    __slots__ = ("_calls", "_core", "_params", "_write")
+    __slots__ = ("_calls", "_driver", "_params", "_write")
 
     def __init__(
         self, client: Bucket[Any], w: Level | None = None, durable: bool | None = None
     ) -> None:
         self._calls = client._calls
-        self._core = client._core
+        self._driver = client._driver
         self._write = WriteOptions(w=w, durable=durable)
         self._params = self._calls.put_params(self._write)
 
@@ -114,7 +114,7 @@ class Raw:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
         scanned = list(iter(walk.take, None))
         if not scanned:
-            self._core.run_batch(walk.fetch())
+            self._driver.run_batch(walk.fetch())
             scanned = list(iter(walk.take, None))
         return scanned
 
@@ -161,13 +161,13 @@ class Raw:
 
     def run(self, flow: Flow[T]) -> T:
         """Run one flow to completion."""
-        result: T = self._core.run(flow)
+        result: T = self._driver.run(flow)
         return result
 
     def entry(self, key: Any) -> tuple[Entry[Any], list[Stored]]:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
         calls, began = self._calls, logical_time()
-        op = self._core.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
+        op = self._driver.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
         return operations.entry_of(calls, key, began, op), Held.of(answered(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
@@ -194,7 +194,7 @@ class Raw:
     def properties(self) -> dict[bytes, reports.Bucket]:
         """Return the properties of every bucket that has any."""
         op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
-        response = answered(self._core.run_op(op))
+        response = answered(self._driver.run_op(op))
         return {
             bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(response.body)["buckets"]
         }
@@ -207,8 +207,8 @@ class Raw:
 
     def tag(self) -> str:
         """Return the ring's unique id, which does not depend on its name."""
-        answered(self._core.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
-        return self._core.engine.tag.hex()
+        answered(self._driver.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
+        return self._driver.engine.tag.hex()
 
     # --- many ---------------------------------------------------------------------------------
 
@@ -218,4 +218,4 @@ class Raw:
         ended: Callable[[Any, Any, Exception | None], None],
     ) -> None:
         """Run flows concurrently, starting each when the batch has capacity."""
-        self._core.run_batch(stream(flows, ended, self._calls.options))
+        self._driver.run_batch(stream(flows, ended, self._calls.options))

@@ -74,9 +74,9 @@ class Scan(_Scan[T]):
         while scanned is None:
             if self._over or self._walk.complete:
                 raise StopIteration
-            self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
+            self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
-        self._binding.check(self._bucket._core)
+        self._binding.check(self._bucket._driver)
         return scanned_entry(self._bucket._calls, scanned)
 
     def close(self) -> None:
@@ -108,9 +108,9 @@ class AsyncScan(_Scan[T]):
         while scanned is None:
             if self._over or self._walk.complete:
                 raise StopAsyncIteration
-            await self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
+            await self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
-        self._binding.check(self._bucket._core)
+        self._binding.check(self._bucket._driver)
         return scanned_entry(self._bucket._calls, scanned)
 
     async def aclose(self) -> None:

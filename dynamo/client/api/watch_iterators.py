@@ -139,7 +139,7 @@ class Watch(_Watch[T]):
 
     def _started(self) -> Self:
         for step in self._start_steps():
-            self._bucket._core.run_batch(step)
+            self._bucket._driver.run_batch(step)
         return self
 
     def __iter__(self) -> Self:
@@ -162,7 +162,7 @@ class Watch(_Watch[T]):
             for step in self._steps(timeout):
                 if isinstance(step, Entry):
                     return step
-                self._bucket._core.run_batch(step)
+                self._bucket._driver.run_batch(step)
         return None
 
     def close(self) -> None:
@@ -177,7 +177,7 @@ class Watch(_Watch[T]):
 
     def _wake(self, interrupt: Op) -> None:
         with suppress(ClientClosed):
-            self._bucket._core.run_op(interrupt)
+            self._bucket._driver.run_op(interrupt)
 
     def __enter__(self) -> Self:
         return self
@@ -206,19 +206,19 @@ class AsyncWatch(_Watch[T]):
             for step in self._steps(timeout):
                 if isinstance(step, Entry):
                     return step
-                await self._bucket._core.run_batch(step)
+                await self._bucket._driver.run_batch(step)
         return None
 
     async def aclose(self) -> None:
         """End the iteration, also from another task. An unused watch need not be closed."""
         if (interrupt := self._watcher.close()) is not None:
             with suppress(ClientClosed):
-                await self._bucket._core.run_op(interrupt)
+                await self._bucket._driver.run_op(interrupt)
 
     async def __aenter__(self) -> Self:
         with self._exclusive():
             for step in self._start_steps():
-                await self._bucket._core.run_batch(step)
+                await self._bucket._driver.run_batch(step)
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -28,12 +28,12 @@ Key = SortKey  # integers and datetimes only in a group
 class View(Generic[T]):
     """The base class of buckets. It holds the call context, and derives other views."""
 
-    __slots__ = ("_calls", "_core", "name")
+    __slots__ = ("_calls", "_driver", "name")
 
     def __init__(
         self, core: Any, options: Options, coder: ValueCoder, merge: Merge | None, name: str
     ) -> None:
-        self._core = core
+        self._driver = core
         core.callers.shared.archive.set_budget(options.max_context_bytes)
         self._calls = CallContext(core, core.clock, options, coder, merge, bucket_prefix(name))
         self.name = name
@@ -50,7 +50,7 @@ class View(Generic[T]):
         error name), `latency` by kind, counters such as retries, and the client's view of the
         `nodes`. docs/client.md lists every name. `dynamo.Collector` exports them to Prometheus.
         """
-        metrics: dict[str, Any] = self._core.metrics.snapshot(self._core.engine)
+        metrics: dict[str, Any] = self._driver.metrics.snapshot(self._driver.engine)
         return metrics
 
     def _with_options(self, options: Mapping[str, Any]) -> Any:
@@ -64,13 +64,13 @@ class View(Generic[T]):
         view = self._derived()
         view._join(session)
         if session.memory.archive is None:
-            session.memory.archive = self._core.callers.shared.archive
+            session.memory.archive = self._driver.callers.shared.archive
         return view
 
     def _join(self, session: Session) -> None:
         """Make all calls of this view part of a session."""
         self._calls.session = session.memory
-        self._core = self._calls.driver = BoundDriver(self._core, session.memory.binding)
+        self._driver = self._calls.driver = BoundDriver(self._driver, session.memory.binding)
 
     def _derived(
         self,
@@ -82,7 +82,7 @@ class View(Generic[T]):
         """Return a view like this one, except for the given settings."""
         calls = self._calls
         view = self._view()(
-            self._core,
+            self._driver,
             options or calls.options,
             coder or calls.coder,
             calls.merge if merge is None else merge,
