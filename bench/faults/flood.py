@@ -147,8 +147,8 @@ class Flood:
             if op.error is None:
                 row.ok += 1
                 row.ok_ms[op.ended_ms - op.started_ms + op.waiter] += 1
-                if op.answer is not None:
-                    self._contexts[op.key] = op.answer.context
+                if op.response is not None:
+                    self._contexts[op.key] = op.response.context
             elif not isinstance(op.error, errors.Overloaded):
                 row.late += 1
             elif op.sent:

@@ -241,7 +241,7 @@ def export_keys(
         rows = _fetch(raw, walk, on_stall)
         lines = []
         for row in rows:
-            context, values = row.answer.context, row.answer.values
+            context, values = row.response.context, row.response.values
             totals.siblings += len(values)
             ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
             lines.append(
@@ -250,7 +250,7 @@ def export_keys(
                     [value[m.VALUE_PAYLOAD] for value in values],
                     context,
                     ends_ms,
-                    bool(row.answer.identical),
+                    bool(row.response.identical),
                 )
             )
         text = b"".join(lines)

@@ -31,7 +31,7 @@ import msgspec
 
 from dynamo.bulk.crdt_states import is_state
 from dynamo.client.api.raw import Stored
-from dynamo.client.calls.answers import Identical
+from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.encoding.codec import AUTO, CUSTOM_TAG_MIN, PICKLE, Coder
 from dynamo.client.errors import CodecError

@@ -168,7 +168,7 @@ class Reverter:
                     rows = [(keys[-1], raw.run(raw.read(keys[-1], 0, self._r)))]
                     keys.pop()
                 else:
-                    rows = [(each.full, Held.of(each.answer)) for each in raw.fetch(walk)]
+                    rows = [(each.full, Held.of(each.response)) for each in raw.fetch(walk)]
             except DynamoError as error:
                 self._wait(error)
                 walk = raw.walk(selection.match, walk.position, self._r)

@@ -14,8 +14,8 @@ from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
@@ -111,7 +111,7 @@ def _pages(
         )
         op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
         yield op
-        page: m.ScanIs = answered(op)
+        page: m.ScanIs = response_of(op)
         return page
 
     def collect(partition: int, page: m.ScanIs, error: Exception | None) -> None:

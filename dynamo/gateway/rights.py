@@ -10,8 +10,8 @@ import time
 import msgspec
 
 from dynamo.client.api.aio import AsyncBucket
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.responses import response_of
 from dynamo.client.errors import AccessDenied
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import RingParams, StatusParams
@@ -67,9 +67,9 @@ def _fetch(view: AsyncBucket[bytes]) -> Flow[Rights | None]:
     if isinstance(op.error, AccessDenied):  # older nodes require the metrics role for this query
         ping = Op(m.Ring, b"", until, RingParams(), tries=tries)
         yield ping
-        answered(ping)
+        response_of(ping)
         return None
-    report = msgspec.json.decode(answered(op).body)
+    report = msgspec.json.decode(response_of(op).body)
     if not report:
         return None
     return Rights(report["name"], Key(0, (), tuple(map(tuple, report["allow"]))))

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.conditional import Target, overtaken, put_if_same
+from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.core.base import messages as m
@@ -89,7 +89,7 @@ def read(calls: CallContext, key: str, pr: Level | None = None) -> Flow[Stored]:
     """Read a session id and merge its siblings."""
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(), ReadOptions(r=pr, pr=pr))
     yield op
-    response: m.GetOk = answered(op)
+    response: m.GetOk = response_of(op)
     siblings = list(_decode(response.values))
     record = merge(siblings)
     expired = 0 < record.expires_ms <= calls.clock.wall_ms()
@@ -114,12 +114,12 @@ def write(
     full, until = calls.full_key(key), calls.deadline_ms()
     if can_retry and len(payload) >= LARGE_BYTES:
         op = yield from put_if_same(calls, Target(full, params, until), payload, context, None)
-        if isinstance(op.answer, m.Conflict):
+        if isinstance(op.response, m.Conflict):
             raise overtaken(full, op.maybe_applied)
     else:
         op = calls.put_op(full, until, params, context)
         yield op
-    return merge([record, *_decode(answered(op).values)])
+    return merge([record, *_decode(response_of(op).values)])
 
 
 def _encode(record: Record) -> bytes:

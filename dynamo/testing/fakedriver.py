@@ -184,7 +184,7 @@ class FakeTransport:
             op.error = outcomes.late(op, now_ms)
         elif op.kind is m.Ring:
             self.clock.at_ms += TAKES_MS
-            op.answer = _RING_IS
+            op.response = _RING_IS
         elif op.kind in (m.Status, m.Change):
             self.clock.at_ms += TAKES_MS
             self._apply(op)
@@ -235,7 +235,7 @@ class FakeTransport:
 
     def _apply(self, op: Op) -> None:
         try:
-            op.answer = self.store.perform(op, WALL_ORIGIN_MS + self.clock.at_ms)
+            op.response = self.store.perform(op, WALL_ORIGIN_MS + self.clock.at_ms)
         except Refusal as refusal:
             op.error = self.refused(op, refusal.code, str(refusal))
 
@@ -289,9 +289,9 @@ class FakeTransport:
         if applied and op.kind is m.Put:
             self.clock.at_ms += TAKES_MS
             self._apply(op)
-            if op.answer is not None and isinstance(op.answer, m.Conflict):
+            if op.response is not None and isinstance(op.response, m.Conflict):
                 applied = False  # it was rejected, but the client gets no response
-            op.answer = op.error = None
+            op.response = op.error = None
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)
         op.uncertain = op.kind is m.Put
         failed = self._failed(op, m.TIMED_OUT, "", 1, op.uncertain)
@@ -300,7 +300,7 @@ class FakeTransport:
     def _too_slow(self, op: Op) -> errors.DynamoError:
         """Apply the operation, but respond after the deadline."""
         self._apply(op)
-        op.answer = op.error = None
+        op.response = op.error = None
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)
         op.sent = 1
         op.uncertain = op.kind is m.Put

@@ -103,5 +103,5 @@ class FakeWaits:
 
     def _respond(self, client: bytes, response: m.WaitOk) -> None:
         if (op := self._requests.get(response.req)) is not None:
-            op.answer = replace(response, wall_ms=WALL_ORIGIN_MS + self._clock.at_ms)
+            op.response = replace(response, wall_ms=WALL_ORIGIN_MS + self._clock.at_ms)
             self.finish(op)

@@ -47,7 +47,7 @@ def _keys(kv: Client) -> dict[bytes, Held]:
     keys: dict[bytes, Held] = {}
     walk = raw.walk(r="quorum")
     while not walk.complete:
-        keys |= {row.full: Held.of(row.answer) for row in raw.fetch(walk)}
+        keys |= {row.full: Held.of(row.response) for row in raw.fetch(walk)}
     return keys
 
 

@@ -66,7 +66,7 @@ def snapshot(kv):
     raw = Raw(kv)
     walk, saved = raw.walk(r="all"), {}
     while not walk.complete:
-        saved |= {x.full: SavedKey(*Held.of(x.answer)[1:]) for x in raw.fetch(walk)}
+        saved |= {x.full: SavedKey(*Held.of(x.response)[1:]) for x in raw.fetch(walk)}
     return saved
 
 

@@ -47,7 +47,7 @@ def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> 
         flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
         first = next(flow)
         first.put_id, first.sent, first.uncertain = b"id", 2, doubtful
-        first.answer = conflict(b"c2", "theirs")
+        first.response = conflict(b"c2", "theirs")
         second = flow.send(first)
         assert (second.put_id, second.sent) == (b"id", 2 if doubtful else 0)
         assert second.maybe_applied is doubtful
@@ -64,7 +64,7 @@ def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
     flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
     first = next(flow)
     first.started_ms, first.deadline_ms, first.asked_ms, first.ended_ms = 0, 1_000, 749, 750
-    first.answer = conflict(b"c2", "theirs")
+    first.response = conflict(b"c2", "theirs")
     last = flow.send(first)
     assert (last.mode, last.context, last.flags & m.UNREAD) == (m.CAUSAL, b"c2", m.UNREAD)
 
@@ -285,9 +285,9 @@ def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
     client = ScriptedClient()
     flow = writing.modify(client._calls, "k", lambda x: x + 1, 0)
     get = next(flow)
-    get.answer = get_ok(b"c1", 1)
+    get.response = get_ok(b"c1", 1)
     put = flow.send(get)
-    put.uncertain, put.answer = True, conflict(b"c2", 2)
+    put.uncertain, put.response = True, conflict(b"c2", 2)
     leaving = flow.send(put)
     assert leaving.kind == PAUSE
     with pytest.raises(dynamo.Overtaken) as caught:
@@ -300,10 +300,10 @@ def test_modify_near_its_deadline_raises_unapplied_unless_it_can_merge() -> None
         client = ScriptedClient(chosen)
         flow = writing.modify(client._calls, "k", lambda x: x + 1, 0)
         get = next(flow)
-        get.started_ms, get.deadline_ms, get.answer = 0, 1_000, get_ok(b"c1", 1)
+        get.started_ms, get.deadline_ms, get.response = 0, 1_000, get_ok(b"c1", 1)
         put = flow.send(get)
         put.deadline_ms, put.asked_ms, put.ended_ms = 1_000, 799, 800
-        put.answer = conflict(b"c2", 5)
+        put.response = conflict(b"c2", 5)
         following = flow.send(put)
         if chosen is not None:
             assert (following.mode, following.context) == (m.CAUSAL, b"c2")
@@ -410,7 +410,7 @@ def run_batch(flow: Any, answer: Callable[[Op], Any], together: list[int]) -> An
             if isinstance(given, Exception):
                 op.error = given  # type: ignore[assignment]
             else:
-                op.answer = given
+                op.response = given
             done = [op]
     except StopIteration as stop:
         return stop.value

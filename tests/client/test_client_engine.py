@@ -1213,8 +1213,8 @@ def test_direct_read_asks_r_replicas_and_only_one_for_the_values():
     assert not op.done
     harness.answer(A1, part(asked[0][1], "n1"))
     assert harness.ended() == [op]
-    assert (op.answer.context, op.answer.values) == (b"c", [[5, b"v"]])
-    assert (sorted(op.answer.acked), op.answer.part) == (["n1", "n2"], 0)
+    assert (op.response.context, op.response.values) == (b"c", [[5, b"v"]])
+    assert (sorted(op.response.acked), op.response.part) == (["n1", "n2"], 0)
 
 
 @pytest.mark.parametrize(
@@ -1228,7 +1228,7 @@ def test_direct_read_falls_back_to_a_coordinator_when_replicas_differ(other):
     assert (address, message.flags) == (A1, m.SLOPPY)
     harness.answer(A1, m.GetOk(message.req, b"both", [[6, b"w"]], ["n1", "n2"]))
     assert harness.ended() == [op]
-    assert op.answer.context == b"both"
+    assert op.response.context == b"both"
 
 
 def test_coordinated_response_from_one_replica_completes_a_direct_read():

@@ -67,7 +67,7 @@ def test_unresponsive_node_is_named() -> None:
 def test_access_denied_is_raised_without_waiting() -> None:
     rounds = Convergence(b"", 9_000, 1_000).wait()
     (asked,) = next(rounds)
-    asked.answer = ring_is(1, [("n1", "10.0.0.1", 7001)])
+    asked.response = ring_is(1, [("n1", "10.0.0.1", 7001)])
     ops = rounds.send([asked])
     while ops[0].kind != m.Status or ops[0].params.what != "roots":  # the sync trigger is optional
         ops[0].error = dynamo.AccessDenied("the key is not given for admin")

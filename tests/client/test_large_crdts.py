@@ -8,7 +8,7 @@ import pytest
 
 import dynamo.sim
 from dynamo.client.calls import changes
-from dynamo.client.calls.answers import merge_crdt_siblings
+from dynamo.client.calls.responses import merge_crdt_siblings
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import VALUE_EXPIRES_MS
 from dynamo.core.values import convergent as cv

@@ -111,7 +111,7 @@ def queue_of_batch(put_ms: float, link_ms: int) -> tuple[float, int]:
     for _ in range(5_000):
         for op in issued:
             free_ms = max(free_ms, now_ms) + put_ms
-            op.asked_ms, op.ended_ms, op.answer = now_ms, int(free_ms) + link_ms, "stored"
+            op.asked_ms, op.ended_ms, op.response = now_ms, int(free_ms) + link_ms, "stored"
             in_flight.append(op)
         longest_ms, largest = max(longest_ms, free_ms - now_ms), max(largest, len(in_flight))
         now_ms = in_flight[0].ended_ms

@@ -122,7 +122,7 @@ def test_the_call_in_flight_fails_and_the_next_uses_the_new_ring(via: str, silen
     assert isinstance(error, dynamo.WrongRing)
     assert (error.retryable, error.timeout, error.maybe_applied) == (True, False, silent)
     assert network.stored == []
-    assert network.get().answer.context == NEW.tag
+    assert network.get().response.context == NEW.tag
     assert network.engine.switches == 1
 
 
@@ -149,7 +149,7 @@ def test_a_client_that_must_not_switch_says_why_and_recovers_if_its_ring_returns
         network.now += 700
     assert (network.engine.switches, network.stored) == (0, [])
     network.rings = dict.fromkeys(ALL, OLD)
-    assert network.get().answer.context == OLD.tag
+    assert network.get().response.context == OLD.tag
 
 
 def test_a_permanent_error_does_not_wait_for_the_deadline() -> None:
@@ -166,7 +166,7 @@ def test_one_responding_node_of_the_old_ring_prevents_a_switch(silent: bool) -> 
     network.rings |= {A1: NEW, A2: NEW}
     for pause_ms in (0, 10, 500, 3_000, 60_000) * 4:
         network.now += pause_ms
-        assert network.get().answer.context == OLD.tag
+        assert network.get().response.context == OLD.tag
     assert network.engine.switches == 0
 
 
@@ -190,7 +190,7 @@ def test_a_former_member_that_is_down_delays_the_switch(pause_ms: int) -> None:
         assert len(errors) <= 3
         network.now += pause_ms
     assert all(isinstance(error, dynamo.WrongRing) and error.retryable for error in errors)
-    assert op.answer.context == NEW.tag
+    assert op.response.context == NEW.tag
     assert op.started_ms - began_ms >= QUIET_MS
 
 
@@ -200,7 +200,7 @@ def test_a_ring_that_is_recreated_again_before_the_client_has_used_it() -> None:
     network.engine._discovery.reset()
     network.rings = dict.fromkeys(ALL, THIRD)
     assert isinstance(network.get().error, dynamo.WrongRing)
-    assert network.get().answer.context == THIRD.tag
+    assert network.get().response.context == THIRD.tag
 
 
 @pytest.mark.parametrize(("older", "version"), [((A1, A2), 9), (ALL, 1)])

@@ -357,7 +357,7 @@ class Walker:
             if op.kind == m.Ring:  # these nodes share an address, so give each its own
                 members = [[name, host, i] for i, (name, host, _) in enumerate(answer.members, 1)]
                 answer = replace(answer, members=members)
-            op.answer = answer
+            op.response = answer
 
     def bring_in(self) -> None:
         """Run one fetch, as a driver would."""
@@ -656,13 +656,13 @@ def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
 
     def lying(self, op: Op) -> None:
         real(self, op)
-        if op.kind == m.Scan and op.pin == "n3" and op.answer is not None:
+        if op.kind == m.Scan and op.pin == "n3" and op.response is not None:
             keys = [
                 key
                 for key in bad
                 if type(key) is not bytes or hand_partition(key) != op.params.partition
             ]
-            op.answer = replace(op.answer, keys=keys or [b""])
+            op.response = replace(op.response, keys=keys or [b""])
 
     def hand_partition(key: bytes) -> int:
         return ring.partition_of(key, 8) if key else -1
@@ -677,8 +677,8 @@ def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(hand):
 
     def turning(self, op: Op) -> None:
         real(self, op)
-        if op.kind == m.Scan and op.pin == "n3" and op.answer is not None and op.params.start:
-            op.answer = replace(op.answer, upto=op.params.start, stamp=1)
+        if op.kind == m.Scan and op.pin == "n3" and op.response is not None and op.params.start:
+            op.response = replace(op.response, upto=op.params.start, stamp=1)
 
     walker = Walker(hand)
     walker.run = turning.__get__(walker)

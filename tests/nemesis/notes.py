@@ -50,7 +50,7 @@ def _heeding_turns(ended: Any) -> Any:
     def heeded(queues: Queues, op: Op) -> Op | None:
         following: Op | None = ended(queues, op)
         if following in _under_way:
-            step, answer = _under_way[following], op.answer
+            step, answer = _under_way[following], op.response
             step.begun_us = now_us()
             if op in _under_way and answer is not None and following.context == answer.context:
                 step.over = [_under_way[op].uid]
@@ -138,7 +138,7 @@ class Notes:
 
     def end(self, op: Op, step: Step) -> Step:
         """Record the outcome of a request."""
-        step.ended_us, step.attempts, answer = now_us(), op.sent, op.answer
+        step.ended_us, step.attempts, answer = now_us(), op.sent, op.response
         step.twice = doubled(op)
         if answer is None:
             step.status = INFO if op.maybe_applied or op.error is None else FAIL
@@ -157,19 +157,19 @@ class Notes:
         return step
 
     def _learn(self, op: Op, step: Step) -> None:
-        assert op.answer is not None
+        assert op.response is not None
         covered = [*step.shows, step.uid] if step.uid and step.status == OK else step.shows
         with self._lock:
-            seen = self._seen.setdefault((op.key, op.answer.context), [])
+            seen = self._seen.setdefault((op.key, op.response.context), [])
             seen += [uid for uid in covered if uid not in seen]
-            if isinstance(op.answer, m.PutOk) and op.answer.own:
-                self._seen.setdefault((op.key, op.answer.own), _own(op, step))
+            if isinstance(op.response, m.PutOk) and op.response.own:
+                self._seen.setdefault((op.key, op.response.own), _own(op, step))
 
 
 def _own(op: Op, step: Step) -> list[str]:
     """Return the writes that a put's `own` context covers: the put itself, if it has its dot."""
-    assert op.answer is not None
+    assert op.response is not None
     before = peek(op.context)
-    if any(n > before.get(actor, 0) for actor, n in peek(op.answer.own).items()):
+    if any(n > before.get(actor, 0) for actor, n in peek(op.response.own).items()):
         return [step.uid]
     return [] if step.unread else step.over

@@ -293,7 +293,7 @@ def test_put_is_acknowledged_and_stored_on_all_replicas() -> None:
     cluster = Ring()
     op = cluster.put("n1")
     cluster.run(20)
-    assert op.answer is not None
+    assert op.response is not None
     assert cluster.held_by() == ["n1", "n2", "n3"]
     assert cluster.world.unsettled() == ("", "")
 
@@ -307,7 +307,7 @@ def test_crash_before_commit_leaves_only_the_replicated_rows() -> None:
     assert cluster.held_by() == ["n2", "n3"]
     cluster.run(300)
     assert op.done
-    assert op.answer is None
+    assert op.response is None
     assert cluster.world.hosts["n1"].node is not None
 
 
@@ -318,7 +318,7 @@ def test_crash_after_commit_leaves_a_row_that_replicates_later() -> None:
     cluster.run(20)
     assert cluster.held_by() == ["n1"]
     cluster.run(1_000)
-    assert op.answer is None
+    assert op.response is None
     assert cluster.held_by() == ["n1", "n2", "n3"]
 
 

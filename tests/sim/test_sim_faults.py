@@ -293,7 +293,7 @@ def test_frames_of_a_frozen_host_are_accepted_again_after_a_while() -> None:
     cluster.put("n1")
     assert max(cluster.stats(name)["expired"] for name in ("n2", "n3")) > 0
     cluster.run(2 * frames.Ages.WINDOW_MS)
-    assert cluster.put("n1").answer is not None
+    assert cluster.put("n1").response is not None
     cluster.run(1_000)
     assert cluster.world.unsettled() == ("", "")
 
@@ -330,7 +330,7 @@ def test_corrupt_record_is_quarantined_and_restored_from_other_replicas() -> Non
         assert not intact(SKEY, cluster.disk("n2").get(OBJECTS, SKEY) or b"")
         cluster.get("n2")
         cluster.run(1_000)
-        assert cluster.get("n2").answer is not None
+        assert cluster.get("n2").response is not None
         assert not cluster.disk("n2").still_rotten()
         assert cluster.world.unsettled() == ("", "")
     assert cluster.stats("n2")["records_corrupt"] == 2
@@ -459,7 +459,7 @@ def test_read_error_crashes_the_node_which_then_recovers() -> None:
     cluster.get("n2")
     assert cluster.world.marks["died of its disk"] == 1
     cluster.run(1_000)
-    assert cluster.get("n2").answer is not None
+    assert cluster.get("n2").response is not None
 
 
 @pytest.mark.parametrize("kept", [True, False])
@@ -467,7 +467,7 @@ def test_failed_fsync_crashes_the_node_and_may_lose_its_batch(kept: bool) -> Non
     cluster = Ring()
     cluster.play("fsync", "n1", for_ms=5_000, hold=kept)
     op = cluster.put("n1")
-    assert op.answer is None
+    assert op.response is None
     assert cluster.world.marks["died of its disk"] == 1
     assert [cluster.holds(name) for name in ("n1", "n2", "n3")] == [kept, True, True], (
         "the write was replicated before the fsync"
@@ -495,19 +495,19 @@ def test_full_disk_rejects_puts_but_allows_reads_and_deletes() -> None:
     cluster.put()
     cluster.play("full", "n1", for_ms=800)
     refused = cluster.put("n1")
-    assert refused.answer is None
+    assert refused.response is None
     assert not refused.maybe_applied
-    assert cluster.get("n1").answer is not None
-    assert cluster.ask(m.Put, (0, 0, m.SLOPPY | m.DELETE, 0, b""), "n1", KEY).answer is not None
+    assert cluster.get("n1").response is not None
+    assert cluster.ask(m.Put, (0, 0, m.SLOPPY | m.DELETE, 0, b""), "n1", KEY).response is not None
     cluster.run(800)
-    assert cluster.put("n1").answer is not None
+    assert cluster.put("n1").response is not None
 
 
 def test_replica_with_a_full_disk_misses_a_large_write_and_catches_up() -> None:
     cluster = Ring(nodes=4)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     cluster.play("full", owners[2], for_ms=400)
-    assert cluster.put(owners[0], size=2_000).answer is not None
+    assert cluster.put(owners[0], size=2_000).response is not None
     assert not cluster.holds(owners[2])
     cluster.run(3_000)
     assert cluster.holds(owners[2])

@@ -67,7 +67,7 @@ class ScriptedClient(View[Any]):
                 if isinstance(given, Exception):
                     op.error = given  # type: ignore[assignment]
                 else:
-                    op.answer = given
+                    op.response = given
                 op.done = True
                 op = flow.send(op)
         except StopIteration as stop:

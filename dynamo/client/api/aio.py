@@ -27,11 +27,11 @@ from dynamo.client.api.unsupported import (
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional, operations, writing
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions, checked_merge
 from dynamo.client.calls.ranges import span_of
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, View
@@ -445,14 +445,14 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     async def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
-        answered(await self._driver.run_op(op))
+        response_of(await self._driver.run_op(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     async def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
         op = StartupOp(m.Ring, b"", until, RingParams())
-        answered(await self._driver.run_op(op))
+        response_of(await self._driver.run_op(op))
 
     async def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas are in sync and no hints are pending.

@@ -25,12 +25,12 @@ from dynamo.client.api.unsupported import (
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
 from dynamo.client.calls import buckets, clearing, conditional, operations, writing
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions, checked_merge
 from dynamo.client.calls.operations import refuse_scan
 from dynamo.client.calls.ranges import span_of
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, View
@@ -467,14 +467,14 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     def ping(self, timeout: Seconds | None = None) -> float:
         """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._calls.deadline_ms(timeout), RingParams())
-        answered(self._driver.run_op(op))
+        response_of(self._driver.run_op(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     def _wait(self) -> None:
         """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         until = self._calls.deadline_ms(self._calls.options.wait_ms / 1000)
         op = StartupOp(m.Ring, b"", until, RingParams())
-        answered(self._driver.run_op(op))
+        response_of(self._driver.run_op(op))
 
     def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas are in sync and no hints are pending.

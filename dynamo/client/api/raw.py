@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from dynamo.client.api.blocking import Bucket
 from dynamo.client.calls import operations
-from dynamo.client.calls.answers import Identical, answered, merge_crdt_siblings
 from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions
+from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.causality.context import Context
@@ -130,7 +130,7 @@ class Raw:
         op = self._calls.get_op(full, self._calls.deadline_ms(), ReadOptions(r))
         op.size += weight_bytes
         yield op
-        return Held.of(answered(op))
+        return Held.of(response_of(op))
 
     def put(
         self,
@@ -156,7 +156,7 @@ class Raw:
         mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
         op = self._calls.put_op(full, self._calls.deadline_ms(), params, context or b"", mode)
         yield op
-        response: m.WithValues = answered(op)
+        response: m.WithValues = response_of(op)
         return response
 
     def run(self, flow: Flow[T]) -> T:
@@ -168,7 +168,7 @@ class Raw:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
         calls, began = self._calls, logical_time()
         op = self._driver.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
-        return operations.entry_of(calls, key, began, op), Held.of(answered(op)).values
+        return operations.entry_of(calls, key, began, op), Held.of(response_of(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""
@@ -194,7 +194,7 @@ class Raw:
     def properties(self) -> dict[bytes, reports.Bucket]:
         """Return the properties of every bucket that has any."""
         op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
-        response = answered(self._driver.run_op(op))
+        response = response_of(self._driver.run_op(op))
         return {
             bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(response.body)["buckets"]
         }
@@ -207,7 +207,7 @@ class Raw:
 
     def tag(self) -> str:
         """Return the ring's unique id, which does not depend on its name."""
-        answered(self._driver.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
+        response_of(self._driver.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
         return self._driver.engine.tag.hex()
 
     # --- many ---------------------------------------------------------------------------------

@@ -91,7 +91,7 @@ class _Batch:
         if ended.failure is not None and ended.failure[1].code == OVERLOADED:
             self.window = max(self.window - 1, min(BATCH_OPS_MIN, self._window_max))
             self._rejected = True
-        elif ended.kind is Put and ended.answer is not None and self._was_queued(ended):
+        elif ended.kind is Put and ended.response is not None and self._was_queued(ended):
             if self.window > WRITE_OPS_MIN:
                 self.window -= WRITE_STEP
         elif self.window < self._window_max:

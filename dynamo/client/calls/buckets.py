@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.node_requests import status_request
+from dynamo.client.calls.responses import response_of
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import seconds_ms
 from dynamo.client.protocol.op import PAUSE, Op
@@ -43,7 +43,7 @@ def read(calls: CallContext) -> Flow[Properties]:
     """Read the bucket's properties from one node."""
     op = Op(m.Status, b"", calls.deadline_ms(), StatusParams("buckets"), tries=calls.options.tries)
     yield op
-    return _properties(_bucket_fields(calls, answered(op).body))
+    return _properties(_bucket_fields(calls, response_of(op).body))
 
 
 def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
@@ -61,7 +61,7 @@ def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
     body = msgspec.json.encode({"bucket": calls.prefix[1:].hex(), "set": wanted})
     op = Op(m.Change, b"", until, ChangeParams("bucket", body), tries=calls.options.tries)
     yield op
-    response: m.Changed = answered(op)
+    response: m.Changed = response_of(op)
     report = msgspec.json.decode(response.body)
     if not response.done:
         raise ConfigurationError(f"bucket {calls.bucket!r}: {report['error']}")
@@ -75,12 +75,15 @@ def _wait_for_members(
     """Wait until every reachable member has the new properties."""
     ring = Op(m.Ring, b"", until, RingParams())
     yield ring
-    for name, *_ in ring.answer.members if ring.answer is not None else ():
+    for name, *_ in ring.response.members if ring.response is not None else ():
         while now_ms < until:
             op = status_request(name, "buckets", min(until, now_ms + ROUND_MS))
             yield op
             now_ms = op.ended_ms
-            if op.answer is None or _properties(_bucket_fields(calls, op.answer.body)) == expected:
+            if (
+                op.response is None
+                or _properties(_bucket_fields(calls, op.response.body)) == expected
+            ):
                 break
             pause = Op(PAUSE, b"", now_ms + PAUSE_MS)
             yield pause

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 import msgspec
 
 from dynamo.client import merge as merges
-from dynamo.client.calls.answers import Identical
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.ranges import RangeWalk, encoded
+from dynamo.client.calls.responses import Identical
 from dynamo.client.calls.scan import Position, Walk
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType

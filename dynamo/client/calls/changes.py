@@ -14,9 +14,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, WriteOptions
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
@@ -213,7 +213,7 @@ def update(
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries
     op.once = outlasts_try or not cv.repeatable(changes)
     yield op
-    calls.context_cache().updated(full, answered(op).context)
+    calls.context_cache().updated(full, response_of(op).context)
 
 
 def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
@@ -244,7 +244,7 @@ def _read(
     op = calls.get_op(full, until)
     yield op
     op = yield from calls.fresh(full, op)
-    response: m.GetOk = answered(op)
+    response: m.GetOk = response_of(op)
     payload = packed.encode(packed.empty(kind))
     for _, payload, *_ in response.values:
         stored_kind = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0

@@ -13,10 +13,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
@@ -72,30 +72,30 @@ def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op], N
 
 def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
     """Delete the scanned versions of a key. Returns False if another write got there first."""
-    full, latest = scanned.full, scanned.answer
+    full, latest = scanned.full, scanned.response
     stamp_ms = max((value[m.VALUE_STAMP_MS] for value in latest.values), default=0)
     params = replace(calls.put_params(flags=m.DELETE), stamp_ms=stamp_ms)
     maybe_applied = False
     for _ in range(ATTEMPTS):
         target = Target(full, params, calls.deadline_ms())
-        old = [value in scanned.answer.values for value in latest.values]
+        old = [value in scanned.response.values for value in latest.values]
         if not any(old):
             return maybe_applied and not latest.values
         if all(old):
             op = yield from put_if_same(calls, target, b"", latest.context, None)
         else:  # a new sibling has appeared, which the scan's context does not cover
-            op = calls.put_op(full, target.until, params, scanned.answer.context)
+            op = calls.put_op(full, target.until, params, scanned.response.context)
             yield op
-        if isinstance(op.answer, m.PutOk):
+        if isinstance(op.response, m.PutOk):
             calls.context_cache().wrote(full, own_context(op))
-            return not op.answer.values
+            return not op.response.values
         maybe_applied |= op.maybe_applied
         if op.error is None:
             op = calls.get_op(full, calls.deadline_ms())
             yield op
-            latest = op.answer or latest
+            latest = op.response or latest
         if op.error is not None and not getattr(op.error, "retryable", False):
-            answered(op)
+            response_of(op)
     error = op.error or overtaken(full, maybe_applied)
     error.maybe_applied = maybe_applied
     raise error

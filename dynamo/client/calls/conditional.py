@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from dynamo.client.calls import writing
-from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.overwrite import is_last_round, next_round
+from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import (
@@ -63,7 +63,7 @@ def add(calls: CallContext, key: Key, value: Any, options: WriteOptions) -> Flow
     )
     op = yield from _write_if(calls, target, lambda read: None if read.values else payload)
     if op is not None:
-        writing.record_write(calls, key, op.key, op, answered(op), contexts, False)
+        writing.record_write(calls, key, op.key, op, response_of(op), contexts, False)
     return op is not None
 
 
@@ -97,7 +97,7 @@ def replace(
             key=key,
             hint=OLD_READ if calls.has_switched_ring() else REAPPLY,
         )
-    return writing.record_write(calls, key, op.key, op, answered(op), contexts)
+    return writing.record_write(calls, key, op.key, op, response_of(op), contexts)
 
 
 def _matches(read: m.GetOk, etag: str) -> bool:
@@ -124,7 +124,7 @@ def touch(calls: CallContext, key: Key, options: WriteOptions) -> Flow[bool]:
     # The caller's next put may replace the new version only if it had seen the previous one.
     seen, own = contexts.get(op.key, calls.clock.now_ms()), own_context(op)
     if seen is not None and seen.context == op.context:
-        contexts.put(op.key, own, op.ended_ms, False, len(op.answer.values))
+        contexts.put(op.key, own, op.ended_ms, False, len(op.response.values))
     else:
         contexts.wrote(op.key, own)
     if not params.ttl_ms:
@@ -136,7 +136,7 @@ def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: byte
     """Raise if a coordinator before 0.4.0 ignored NO_TTL. Its response does not show that."""
     op = calls.get_op(target.full, target.until)
     yield op
-    read = op.answer
+    read = op.response
     if isinstance(read, m.GetOk) and read.context == written and expiry_of(read.values):
         raise ConfigurationError(
             f"{key!r} now has its bucket's default TTL, because nodes before 0.4.0 cannot "
@@ -151,9 +151,9 @@ def time_left(calls: CallContext, key: Key, options: ReadOptions) -> Flow[float 
     op = calls.get_op(full, calls.deadline_ms(options.timeout), options)
     yield op
     op = yield from calls.fresh(full, op)
-    if not answered(op).values:
+    if not response_of(op).values:
         raise KeyMissing(f"{key!r} has no value", op="get", key=key)
-    values = op.answer.values
+    values = op.response.values
     expires_at = expiry_of(values)
     if expires_at is None:
         return None
@@ -163,7 +163,7 @@ def time_left(calls: CallContext, key: Key, options: ReadOptions) -> Flow[float 
 
 def own_context(op: Op) -> bytes:
     """Return a context that covers an acknowledged write, but none of its siblings."""
-    response: m.PutOk = op.answer
+    response: m.PutOk = op.response
     return (response.own or op.context) if response.values else response.context
 
 
@@ -175,7 +175,7 @@ def put_if_same(
     op = calls.put_op(target.full, target.until, params, context, m.AUTO)
     op.ticket = ticket
     yield op
-    if isinstance(op.answer, m.Conflict) and op.answer.context == context:
+    if isinstance(op.response, m.Conflict) and op.response.context == context:
         # A 0.1.0 node ignores the context and reports a conflict although nothing has changed.
         op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
         yield op
@@ -193,7 +193,7 @@ def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | N
             op = calls.get_op(full, target.until)
             op.ticket = ticket
             yield op
-            read: m.GetOk = answered((yield from calls.fresh(full, op)))
+            read: m.GetOk = response_of((yield from calls.fresh(full, op)))
             payload = decide(read)
             if payload is None:
                 yield release
@@ -213,7 +213,7 @@ def _is_stored(op: Op) -> bool:
     """Return whether a put was applied. Raises if it failed or its outcome is unknown."""
     if op.error is not None and op.maybe_applied:
         op.error.hint = UNKNOWN
-    if isinstance(answered(op), m.PutOk):
+    if isinstance(response_of(op), m.PutOk):
         return True
     if op.maybe_applied:  # the conflict may be with an earlier attempt of this same put
         raise overtaken(op.key, True)

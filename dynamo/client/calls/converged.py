@@ -167,10 +167,10 @@ class Convergence:
     def wait(self) -> Rounds:
         """Poll in rounds. Raises NotConverged, or ConnectionFailed if no node responds."""
         (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, RingParams())])
-        if first.answer is None:
+        if first.response is None:
             raise first.error
         began_ms = first.started_ms
-        verdict = Verdict([name for name, *_ in first.answer.members])
+        verdict = Verdict([name for name, *_ in first.response.members])
         pause_ms, synced_ms = FIRST_PAUSE_MS, began_ms - SYNC_EVERY_MS
         while True:
             if self._now_ms - synced_ms >= SYNC_EVERY_MS:
@@ -198,7 +198,7 @@ class Convergence:
         until_ms = self._round_ms()
         ops = [ring_request(name, until_ms) for name in verdict.nodes]
         ended = yield from self._gather(ops)
-        rings = [op.answer for op in ended if op.answer is not None]
+        rings = [op.response for op in ended if op.response is not None]
         if rings:
             latest = max(rings, key=lambda ring: ring.version)
             verdict.nodes = [name for name, *_ in latest.members]

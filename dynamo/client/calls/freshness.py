@@ -46,7 +46,7 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
     While nodes keep responding, a purge check may continue past that deadline until
     `check_until_ms`. Raises StaleRead, whose message names the kind of `reader`.
     """
-    if not lacks(peek(op.answer.context)):
+    if not lacks(peek(op.response.context)):
         return Fresh(op)
     full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
@@ -59,8 +59,8 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         timeout_ms = max(pause_ms, (until_ms - now_ms) // 4, round_trips_ms)
         op = Op(m.Get, full, min(now_ms + timeout_ms, until_ms), params, tries=tries)
         yield op
-        if op.answer is not None:
-            if not lacks(peek(op.answer.context)):
+        if op.response is not None:
+            if not lacks(peek(op.response.context)):
                 return Fresh(op)
             check = _PurgeCheck(lacks, op, timeout_ms, max(check_until_ms, until_ms))
             if (yield from check.run(ask_all=params is all_owners)):
@@ -89,7 +89,7 @@ class _PurgeCheck:
         self.last = read  # the latest request
         self.obstacle = ""  # why a node cannot be asked, if that is permanent
         self._lacks = lacks
-        self._missing = lacks(peek(read.answer.context))
+        self._missing = lacks(peek(read.response.context))
         self._timeout_ms = timeout_ms
         self._until_ms = until_ms
         self._stored: Versions = {}  # in the rows and hints of the nodes that were asked
@@ -101,19 +101,19 @@ class _PurgeCheck:
 
         The nodes that served the read are asked first, and with `ask_all` every other one.
         """
-        responders = [name for name in self.read.answer.acked if isinstance(name, str)]
+        responders = [name for name in self.read.response.acked if isinstance(name, str)]
         for name in responders:
             if not self._is_proven:
                 yield from self._ask(name)
         if not self._is_proven and not (ask_all and (yield from self._ask_others(responders))):
             return False
         read = self.read
-        if self._is_proven and not read.answer.values:
+        if self._is_proven and not read.response.values:
             return True  # even if the read preceded the purge, it shows nothing that is outdated
         self.read = Op(m.Get, read.key, self._deadline_ms(), read.params, tries=read.tries)
         if (yield from self._send(self.read)) is None:
             return False
-        still_missing = self._lacks(peek(self.read.answer.context))
+        still_missing = self._lacks(peek(self.read.response.context))
         return not self._is_proven or not uncovered(still_missing, self._purged)
 
     @property
@@ -128,7 +128,7 @@ class _PurgeCheck:
         if op.deadline_ms > self.last.ended_ms:
             self.last = op
             yield op
-        return op.answer
+        return op.response
 
     def _ask_others(self, asked: list[str]) -> Flow[bool]:
         """Ask the remaining nodes, and return whether none of them has the missing versions."""

@@ -175,7 +175,7 @@ def caught_up(session: SessionContexts, full: bytes, op: Op) -> Flow[Op]:
 
     Raises StaleRead.
     """
-    if op.answer is None:
+    if op.response is None:
         return op
     op, purged = yield from at_least(partial(session.lacks, full), op, "session")
     if purged:

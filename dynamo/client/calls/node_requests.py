@@ -30,16 +30,16 @@ def report_of(op: Op) -> dict[str, Any] | None:
 
     Raises ConfigurationError if it cannot be relayed, because a node runs an earlier release.
     """
-    if op.answer is None:
+    if op.response is None:
         if isinstance(op.error, ConfigurationError) and op.failure is not None:
             raise op.error
         return None
-    if op.coordinator and op.pin not in (op.coordinator, op.answer.node):
+    if op.coordinator and op.pin not in (op.coordinator, op.response.node):
         raise ConfigurationError(
             f"a status request with via= needs 0.5.0 or later on {op.coordinator}",
             hint="Upgrade the nodes, or connect without via=",
         )
-    report: dict[str, Any] = msgspec.json.decode(op.answer.body)
+    report: dict[str, Any] = msgspec.json.decode(op.response.body)
     return report
 
 

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import clearing, conditional, writing
-from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import (
     BATCH_BYTES,
     MISSING,
@@ -31,6 +30,7 @@ from dynamo.client.calls.batch import (
 )
 from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadOptions, WriteOptions
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
+from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.calls.trace import summary
@@ -62,7 +62,7 @@ def get(
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(full, op)
-    response: m.GetOk = answered(op)
+    response: m.GetOk = response_of(op)
     context, values = response.context, response.values
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
@@ -97,8 +97,8 @@ def _write_back(
     contexts = calls.context_cache()
     op = calls.put_op(full, until, writing.with_expiry(params, expiry), context)
     yield op
-    if op.answer is not None:
-        writing.record_write(calls, key, full, op, answered(op), contexts)
+    if op.response is not None:
+        writing.record_write(calls, key, full, op, response_of(op), contexts)
 
 
 def get_item(calls: CallContext, key: Key) -> Flow[Any]:
@@ -115,7 +115,7 @@ def contains(calls: CallContext, key: Key) -> Flow[bool]:
     op = calls.get_op(full, calls.deadline_ms())
     yield op
     op = yield from calls.fresh(full, op)
-    return bool(answered(op).values)
+    return bool(response_of(op).values)
 
 
 def read(calls: CallContext, key: Key, options: ReadOptions = DEFAULT_READ) -> Flow[Entry[Any]]:
@@ -134,7 +134,7 @@ def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
 
 def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
     """Build the entry for a finished get, and record that the caller has read the key."""
-    response: m.GetOk = answered(op)
+    response: m.GetOk = response_of(op)
     full, context, values = op.key, response.context, response.values
     siblings = calls.decode_all(key, values)
     contexts = calls.context_cache()
@@ -148,7 +148,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
         Context(context),
         summary(op, response.acked),
         lambda: writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False),
-        expiry_of(op.answer.values),
+        expiry_of(op.response.values),
         None if full[0] else shown_group(full),
     )
 
@@ -205,7 +205,7 @@ def put_keeping_expiry(
     params = calls.put_params(options, calls.coder.encode(key, value))
     op = calls.get_op(full, until)
     yield op
-    params = writing.with_expiry(params, Expiry.of(answered(op).values))
+    params = writing.with_expiry(params, Expiry.of(response_of(op).values))
     if etag is not None:
         return (yield from conditional.replace(calls, key, etag, context, params, None))
     return (yield from writing.put(calls, key, full, value, context, params, until))

@@ -26,8 +26,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.responses import siblings_of
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
@@ -59,15 +59,15 @@ def overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
 def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     """Like `overwrite`, for a put whose first round has finished."""
     flags, merged, began_ms = op.flags, False, op.started_ms
-    while op.answer is not None and isinstance(op.answer, m.Conflict):
-        context, values = op.answer.context, siblings_of(op.answer)
+    while op.response is not None and isinstance(op.response, m.Conflict):
+        context, values = op.response.context, siblings_of(op.response)
         is_known = context == op.context
         mode = m.CAUSAL if is_known or is_last_round(op, began_ms) else m.AUTO
         payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
             payload = absorb(values, context, op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
-            if payload is None and op.answer.identical:
+            if payload is None and op.response.identical:
                 payload = op.params.payload  # replace them like a single value
         if payload is None:
             # Only nodes that support UNREAD can tell which of a row's values this may replace.

@@ -15,8 +15,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow, batch
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import READ_BYTES, Fetch, Found
 from dynamo.client.errors import (
     ConfigurationError,
@@ -160,7 +160,7 @@ class RangeWalk:
         yield [op]
         if isinstance(op.error, QuorumTimeout) and op.failure is None:
             yield from self._check_release(op)
-        page: m.RangeIs = answered(op)
+        page: m.RangeIs = response_of(op)
         named = [*page.keys, page.upto] if page.upto else page.keys
         if not all(span.low <= key < span.high for key in named):
             raise m.Malformed(f"{op.coordinator} listed a key outside the range")
@@ -194,7 +194,7 @@ class RangeWalk:
                 raise error
             self._keys.popleft()
             scanned = Found(self._head + key, results.found[key], began)
-            if not scanned.answer.values:
+            if not scanned.response.values:
                 self._absent += 1
                 continue
             self._ready.append(scanned)

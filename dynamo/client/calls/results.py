@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from dynamo.client.calls.answers import Identical
+from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, LocalFunction, portable
 from dynamo.client.traces import Trace

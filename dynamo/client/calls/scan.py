@@ -85,9 +85,9 @@ class Found(NamedTuple):
     began: int
 
     @property
-    def answer(self) -> m.GetOk:
+    def response(self) -> m.GetOk:
         """The response to the read."""
-        response: m.GetOk | None = self.op.answer
+        response: m.GetOk | None = self.op.response
         assert response is not None, "only reads that were answered are kept"
         return response
 
@@ -211,9 +211,9 @@ class Walk:
         op = Op(m.Ring, b"", self._until(None), RingParams())
         while not op.done:
             yield [op]
-        if op.answer is None:
-            raise op.error or AssertionError("an operation ends with an answer or an error")
-        ring = Ring(op.answer, {})
+        if op.response is None:
+            raise op.error or AssertionError("an operation ends with a response or an error")
+        ring = Ring(op.response, {})
         if self._level > ring.n:
             raise ConfigurationError(
                 f"the scan asks for r={self._level}, but the ring keeps {ring.n} replicas: "
@@ -322,13 +322,13 @@ class Walk:
         while rows > 0:
             op = self._page_op(name, partition, upto, min(rows, PAGE_ROWS), full_timeout)
             yield op
-            if op.answer is None:
+            if op.response is None:
                 self._left_out[name] = LEFT_OUT
                 if upto == start:
-                    raise op.error or AssertionError("ended without an answer or an error")
+                    raise op.error or AssertionError("ended without a response or an error")
                 break
             self._left_out.pop(name, None)
-            page: m.ScanIs = op.answer
+            page: m.ScanIs = op.response
             if self._options.via and name not in (page.node, op.coordinator):
                 raise _CannotRelay(
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
@@ -474,9 +474,9 @@ class Walk:
             self._keys.popleft()
             self._read_upto = (partition_of_storage_key(skey), skey)
             scanned = Found(skey_key(skey), results.found[skey], began)
-            if scanned.answer.values:
+            if scanned.response.values:
                 self._ready.append(scanned)
-                size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.answer.values)
+                size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.response.values)
         self._value_bytes = max(size // count, 1)
 
     def _get_one(self, skey: bytes) -> Flow[Op]:

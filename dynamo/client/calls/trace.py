@@ -65,12 +65,12 @@ class _TraceBuilder:
 
     def end(self, op: Op) -> None:
         """Log an operation's outcome, and remove the coordinator's report from its response."""
-        if op.answer is None or op.kind not in (m.Put, m.Get):
+        if op.response is None or op.kind not in (m.Put, m.Get):
             return
-        if isinstance(op.answer, m.Conflict):
+        if isinstance(op.response, m.Conflict):
             self._notes.append((op.ended_ms, op.coordinator, "reports a conflict, stores nothing"))
             return
-        names = op.answer.acked
+        names = op.response.acked
         account = names.pop() if names and type(names[-1]) is list else None
         if account is not None:
             self._coordinated(op, *account)

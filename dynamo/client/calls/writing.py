@@ -19,10 +19,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client import merge as merges
-from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteOptions
 from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
+from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
@@ -64,7 +64,7 @@ def put(
             op = calls.put_op(full, until, params, token, m.AUTO)
             op.ticket = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
-            if type(op.answer) is m.Conflict:
+            if type(op.response) is m.Conflict:
                 if is_forgotten:
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
@@ -90,8 +90,8 @@ def put(
     if siblings and mode != m.BLIND and shared.are_own(full, contexts, params.payload, siblings):
         repeat = calls.put_op(full, op.deadline_ms, params, response.context)
         yield repeat
-        if repeat.answer is not None:  # otherwise they remain siblings
-            op, response = repeat, answered(repeat)
+        if repeat.response is not None:  # otherwise they remain siblings
+            op, response = repeat, response_of(repeat)
     return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
 
 
@@ -171,7 +171,7 @@ def _put_response(calls: CallContext, op: Op, contexts: ContextCache) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
         calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload)
-    return answered(op)
+    return response_of(op)
 
 
 def _release_op(op: Op) -> Op:
@@ -325,8 +325,8 @@ def modify(
     repeat = calls.put_op(op.key, op.deadline_ms, params, context)
     contexts = calls.context_cache()
     yield repeat
-    if repeat.answer is not None:  # otherwise the change is still stored
-        record_write(calls, key, op.key, repeat, repeat.answer, contexts)
+    if repeat.response is not None:  # otherwise the change is still stored
+        record_write(calls, key, op.key, repeat, repeat.response, contexts)
     return value
 
 
@@ -384,7 +384,7 @@ def _read_modify_write(
         yield op
         began_ms = op.started_ms
         op = yield from calls.fresh(full, op)
-        read: m.GetOk = answered(op)
+        read: m.GetOk = response_of(op)
         context, values = read.context, read.values
         mode, rounds = m.AUTO, 0
         while True:
@@ -420,7 +420,7 @@ def _read_modify_write(
                 mode = m.CAUSAL
             context, values = response.context, response.values
     except Exception:
-        if op.answer is not None:
+        if op.response is not None:
             yield _release_op(op)
         raise
 

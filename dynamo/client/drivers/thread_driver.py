@@ -494,7 +494,7 @@ def _unfinished(waiter: Waiter) -> list[Op]:
     for op in waiter.ops:
         if op in waiter.done:
             continue
-        if op.done and (op.answer is not None or op.error is not None):
+        if op.done and (op.response is not None or op.error is not None):
             waiter.done.append(op)
         else:
             op.begin_again()

@@ -4,7 +4,7 @@
                      ▲      │ no response, rejected, connection lost
                      └──────┘ another replica, same put id, attempt + 1
 
-An operation (`Op`) finishes with an `answer` or an `error`. Each attempt (`Attempt`) has its own
+An operation (`Op`) finishes with a `response` or an `error`. Each attempt (`Attempt`) has its own
 request number. An unanswered attempt stays open: the first successful response wins, and later ones
 are dropped. A broken connection ends its attempts immediately. Unsent attempts do not count.
 
@@ -577,7 +577,7 @@ class Engine(RequestRouter):
         if op.binding is not None and response is not None:
             op.binding.bind(self.ring_id)
         op.done = True
-        op.answer = response
+        op.response = response
         op.error = error
         op.ended_ms = now_ms
         del self._ops[op]

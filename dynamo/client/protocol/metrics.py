@@ -59,9 +59,9 @@ class ClientMetrics:
 
     def ended(self, op: Op) -> None:
         """Count a finished operation. The engine inlines this for speed."""
-        if op.answer is not None:
+        if op.response is not None:
             self.latencies[
-                op.ended_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(op.answer)]
+                op.ended_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(op.response)]
             ] += 1
         elif op.error is not None:
             self.failed(op, op.error)

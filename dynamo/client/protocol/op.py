@@ -67,7 +67,6 @@ class Op:
     """
 
     __slots__ = (
-        "answer",
         "asked",
         "asked_ms",
         "batch_entry",
@@ -94,6 +93,7 @@ class Op:
         "pin",
         "pinned_address",
         "put_id",
+        "response",
         "retry_at_ms",
         "sent",
         "size",
@@ -147,7 +147,7 @@ class Op:
         self.sent = 0  # the number of attempts sent
         self.uncertain = False  # an attempt may have been applied, and will get no response
         self.done = False
-        self.answer: Any = None  # a type in `RESPONSES`, or None
+        self.response: Any = None  # a type in `RESPONSES`, or None
         self.error: DynamoError | None = None
         self.coordinator = ""
         self.failure: tuple[Node, m.Failed] | None = None  # the failure to report

@@ -40,7 +40,7 @@ class Queues:
 
     def ended(self, op: Op) -> Op | None:
         """Record a finished operation. If that ends its call, return the next one to send."""
-        key, response = op.key, op.answer
+        key, response = op.key, op.response
         if self._turns.get(key) is not op.ticket:
             if op in self._waiting.get(key, ()):
                 self._stop_waiting(op)

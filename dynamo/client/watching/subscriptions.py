@@ -80,7 +80,7 @@ class Subscriptions:
             return 0
         each = self._all[op.index]
         each.op = None
-        response: m.WaitOk | None = op.answer
+        response: m.WaitOk | None = op.response
         if response is None:
             each.live_until_ms = 0
             each.retry_ms = op.ended_ms + min(RETRY_MS_MIN << min(each.failures, 10), RETRY_MS_MAX)

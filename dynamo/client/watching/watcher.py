@@ -207,8 +207,8 @@ class Watcher:
             if isinstance(op.error, ClientClosed):
                 raise op.error
             if isinstance(op, Wait):
-                if op.answer is not None:
-                    for full in [self._topic] if op.answer.reset else op.answer.keys:
+                if op.response is not None:
+                    for full in [self._topic] if op.response.reset else op.response.keys:
                         key = full[len(self._topic) :]
                         if not key or self.span.low <= key < self.span.high:
                             self._mark(full)
@@ -235,7 +235,7 @@ class Watcher:
                 finished = [op for op in self._absorb((yield ops + extra)) if op in own]
                 for op in finished:
                     del own[op]
-                    if not measured and op.answer is not None:
+                    if not measured and op.response is not None:
                         self._round_trip_ms, measured = op.ended_ms - op.started_ms, True
                 ops, extra = flow.send(finished) if finished else [], []
         except StopIteration:
@@ -300,8 +300,8 @@ class Watcher:
         if version is None:
             return Found(full, op, began)
         # For a key that stays absent, the checks only free memory and must not delay other changes.
-        absent = not version.values and not op.answer.values
-        if absent and version.lacks_deleted(peek(op.answer.context)):
+        absent = not version.values and not op.response.values
+        if absent and version.lacks_deleted(peek(op.response.context)):
             if op.ended_ms < version.purge_check_ms:
                 return None
             version.purge_check_ms = op.ended_ms + REFRESH_MS
@@ -321,12 +321,12 @@ class Watcher:
 
     def _accept(self, state: Found) -> None:
         full, op = state.full, state.op
-        self._largest = max(self._largest, sum(len(v[m.VALUE_PAYLOAD]) for v in op.answer.values))
+        self._largest = max(self._largest, sum(len(v[m.VALUE_PAYLOAD]) for v in op.response.values))
         version = self._versions.setdefault(full, Version())
         offset_ms = self._subscriptions.clock_offset_ms
         ring_ms = op.ended_ms + (offset_ms or 0)
-        op.answer = version.without_expired(op.answer, None if offset_ms is None else ring_ms)
-        is_change = version.accept(op.answer) or not self._started
+        op.response = version.without_expired(op.response, None if offset_ms is None else ring_ms)
+        is_change = version.accept(op.response) or not self._started
         if is_change and not (self.from_now and self._unread):
             self.ready.append(state)
             self._queued += 1

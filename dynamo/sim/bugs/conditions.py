@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.client.calls import clearing, conditional
-from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -44,7 +44,7 @@ def missing_value_matches(patcher: Patcher) -> None:
 @bug("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)
 def unknown_outcome_reported_as_failed_condition(patcher: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
-    patcher.set(conditional, "_is_stored", lambda op: isinstance(answered(op), m.PutOk))
+    patcher.set(conditional, "_is_stored", lambda op: isinstance(response_of(op), m.PutOk))
 
 
 @bug("I1: concurrent writes survive delete_all", "I1", "I6", near=CLEARING)
@@ -57,7 +57,7 @@ def delete_all_removes_newer_writes(patcher: Patcher) -> None:
             return True
         op = calls.get_op(scanned.full, calls.deadline_ms())
         yield op
-        answered(op)
+        response_of(op)
         return (yield from real(calls, scanned._replace(op=op)))
 
     patcher.set(clearing, "delete_scanned", delete_scanned)
@@ -71,6 +71,6 @@ def delete_all_skips_conflicts(patcher: Patcher) -> None:
     def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
         op = next(real(calls, scanned))
         yield op
-        return isinstance(answered(op), m.PutOk)
+        return isinstance(response_of(op), m.PutOk)
 
     patcher.set(clearing, "delete_scanned", delete_scanned)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo.client.calls import freshness
-from dynamo.client.calls.answers import Expiry
+from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Relayable
 from dynamo.core.base import messages as m
 from dynamo.core.rows.replica import Replica

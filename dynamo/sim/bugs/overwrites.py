@@ -117,8 +117,8 @@ def turn_handed_on_with_siblings(patcher: Patcher) -> None:
 
     def ended(self: Queues, op: Op) -> Op | None:
         following = real(self, op)
-        if following is not None and op.answer is not None and following.mode == m.AUTO:
-            following.context = op.answer.context
+        if following is not None and op.response is not None and following.mode == m.AUTO:
+            following.context = op.response.context
         return following
 
     patcher.set(Queues, "ended", ended)

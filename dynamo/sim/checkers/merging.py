@@ -62,7 +62,7 @@ def doubled(op: Op) -> bool:
     result is a false positive.
     """
     stood_in = (
-        op.answer is not None and isinstance(op.answer, m.PutOk) and bool(op.answer.stand_ins)
+        op.response is not None and isinstance(op.response, m.PutOk) and bool(op.response.stand_ins)
     )
     # Attempts beyond those in `asked` were made in another session.
     further = len(set(op.asked)) > 1 or op.sent > len(op.asked)

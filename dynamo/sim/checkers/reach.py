@@ -73,7 +73,7 @@ class Reach(Checker):
             return
         if world.changed_ms + self._settle_ms > op.started_ms:
             return
-        if op.answer is not None:
+        if op.response is not None:
             if any(host.node is None for host in world.hosts.values()):
                 world.mark("served while somebody was down")
             return

@@ -110,8 +110,8 @@ class Reader(Caller):
         self.submit(op, self._on_read)
 
     def _on_read(self, op: Op) -> None:
-        if op.answer is not None:
-            self.answers[op.key] = op.answer.values
+        if op.response is not None:
+            self.answers[op.key] = op.response.values
             self.failures.pop(op.key, None)
             return
         self.failures[op.key] = str(op.error)

@@ -142,7 +142,7 @@ def race(client: Client) -> Lane:
         yield 2 * SHORT_TTL_MS
     elif state in ("overwritten", "deleted"):
         yield from client.put(key, entry, delete=state == "deleted", levels=STRICT)
-    etag = etag_of(entry.context, [stamp_ms / 1000 for stamp_ms, *_ in read.answer.values])
+    etag = etag_of(entry.context, [stamp_ms / 1000 for stamp_ms, *_ in read.response.values])
     calls = [Call(client, verb) for verb in rng.choices(rng.sample(VERBS, 2), k=4)]
     yield from _concurrently([call.run(_flow(call, key, etag)) for call in calls])
     _check_race(client, key, entry, calls)

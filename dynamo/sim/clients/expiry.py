@@ -62,7 +62,7 @@ def rewrite(client: Client) -> Lane:
     yield from add_by_modify(client, key, SimulatedBucket(client, StrictReadCalls))
     read = client.reading(key, STRICT, 0)
     yield from client.look(read, STRICT)
-    for stamp_ms, payload, *expiry in read.answer.values if read.answer else ():
+    for stamp_ms, payload, *expiry in read.response.values if read.response else ():
         client.world.mark(f"rewritten key is {kind}")
         ttl_ms = expiry[0] - stamp_ms if expiry else 0
         if not low_ms <= ttl_ms <= high_ms:
@@ -124,7 +124,7 @@ def _read_in_session(client: Client, key: bytes, required: Versions) -> Lane:
     was_purged = not _unpurged(client, key, required)
     op = client.reading(key, client.levels(), m.SLOPPY)
     yield [op]
-    if op.answer is None:
+    if op.response is None:
         return
     flow, requests = at_least(partial(uncovered, required), op, "session"), []
     try:
@@ -132,7 +132,7 @@ def _read_in_session(client: Client, key: bytes, required: Versions) -> Lane:
             requests.append(op := next(flow))
             yield [op]
     except StopIteration as stop:
-        missing = uncovered(required, peek(stop.value.op.answer.context))
+        missing = uncovered(required, peek(stop.value.op.response.context))
         if missing:
             world.mark("session read a purged key")
         if lacking := _unpurged(client, key, missing):
@@ -147,8 +147,8 @@ def _was_served(client: Client, requests: list[Op]) -> bool:
     """Whether a read succeeded, and only requests that need a stopped node failed."""
     stopped = [name for name, host in client.world.hosts.items() if host.node is None]
     sent = [op for op in requests if op.kind is not PAUSE]
-    failed = [op for op in sent if op.answer is None]
-    return any(op.kind is m.Get and op.answer for op in sent) and all(
+    failed = [op for op in sent if op.response is None]
+    return any(op.kind is m.Get and op.response for op in sent) and all(
         op.pin in stopped if op.kind is m.Status else stopped and m.ALL in op.levels
         for op in failed
     )

@@ -93,7 +93,7 @@ def _check(client: Client, query: Query, found: list[Found], complete: bool, beg
         oracle.accuse("I18", returned[0], f"{what} violates its order, bounds or limit: {query}")
         return
     for item in found:
-        uids = oracle.payloads(item.full, item.answer.values, f"to {what}")
+        uids = oracle.payloads(item.full, item.response.values, f"to {what}")
         if not uids:
             oracle.accuse("I18", item.full, f"{what} returns a key without a value")
         oracle.shown(item.full, uids, now_ms)

@@ -76,7 +76,7 @@ def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = Non
                 yield [op]
                 known = client.on_written(op, write, False).known
                 client.world.mark("set modified")
-            if op.kind != PAUSE and op.answer is None and op.error is None:
+            if op.kind != PAUSE and op.response is None and op.error is None:
                 flow.close()  # cancelled
     except (StopIteration, DynamoError):
         pass

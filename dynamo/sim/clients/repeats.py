@@ -29,16 +29,16 @@ def repeat(client: Client) -> Lane:
         payload = write.payload = payload if payload and is_equal else op.params.payload
         op.params = replace(op.params, flags=op.flags | mark, payload=payload)
         yield [op]
-        if op.answer is not None:
-            op.answer = replace(op.answer, values=[])  # the oracle cannot tell these apart
+        if op.response is not None:
+            op.response = replace(op.response, values=[])  # the oracle cannot tell these apart
         client.on_written(op, write, False)
     expected = is_equal and all(marks)
     for _ in range(READS):
         op = client.reading(key, client.levels(), m.SLOPPY if client.habit.sloppy else 0)
         yield [op]
-        if op.answer is not None and len(op.answer.values) > 1:
+        if op.response is not None and len(op.response.values) > 1:
             client.world.mark("identical puts read as one" if expected else "distinct puts read")
-            if bool(op.answer.identical) != expected:
+            if bool(op.response.identical) != expected:
                 wrong = "a conflict" if expected else "one value"
                 client.oracle.accuse("I14", key, f"{op.coordinator} reported two puts as {wrong}")
         yield 1 + rng.randrange(PAUSE_MS_MAX)

@@ -49,7 +49,9 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
                 found.append(item.full)
                 if item.full.startswith((PREFIX, REPEATS_PREFIX)):
                     continue
-                uids = oracle.payloads(item.full, item.answer.values, f"to a scan by {client.name}")
+                uids = oracle.payloads(
+                    item.full, item.response.values, f"to a scan by {client.name}"
+                )
                 oracle.shown(item.full, uids, world.now_ms)
     except DynamoError:
         world.mark("scan gave up")

@@ -54,13 +54,13 @@ def _read(
     levels = _levels(client)
     op = client.reading(key, levels, m.SLOPPY)
     yield [op]
-    if op.answer is None:
+    if op.response is None:
         return None
-    state = merged_of(op.answer.values, kind)
-    if len(op.answer.values) > 1:
+    state = merged_of(op.response.values, kind)
+    if len(op.response.values) > 1:
         client.world.mark("merged for a reader")
     merging_of(client.world).read(key, shown(state), op.started_ms, levels.pr != 0)
-    return state, op.answer.context
+    return state, op.response.context
 
 
 def _update(
@@ -154,12 +154,12 @@ def last(client: Client) -> Lane:
     if mode == m.CAUSAL:
         op = client.reading(key, levels, m.SLOPPY)
         yield [op]
-        if op.answer is None:
+        if op.response is None:
             return
-        seen = judge.read(key, op.answer.values, op.started_ms, levels.pr != 0)
+        seen = judge.read(key, op.response.values, op.started_ms, levels.pr != 0)
         if client.rng.random() < 0.5:
             return
-        known = Known(op.answer.context, seen, [])
+        known = Known(op.response.context, seen, [])
     delete = client.rng.random() < 0.1
     judge.look()
     begun_ms = client.world.now_ms

@@ -137,7 +137,7 @@ class Observer(Caller):
         self.world.at(self.world.now_ms + self.rng.choice((1, 1, 5, 80)), self._fetch)
 
     def _check(self, found: Found) -> None:
-        oracle, key, response = self.world.oracle, found.full, found.answer
+        oracle, key, response = self.world.oracle, found.full, found.response
         self.world.mark("watch delivered a state")
         last = self.delivered[key]
         what = f"the watch of {self.name} at {self.world.now_ms}"

@@ -269,9 +269,9 @@ class Client(Caller):
 
     def _note_alone(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""
-        if op.answer is not None and isinstance(op.answer, m.PutOk) and not op.answer.values:
+        if op.response is not None and isinstance(op.response, m.PutOk) and not op.response.values:
             write = self.oracle.writes[op.waiter]
-            self._left_alone[op.key, op.answer.context] = write.bit | write.past
+            self._left_alone[op.key, op.response.context] = write.bit | write.past
 
     def _lose_patience(self, op: Op) -> None:
         if not op.done:
@@ -354,11 +354,11 @@ class Client(Caller):
     def _on_read(
         self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
     ) -> Known | None:
-        if op.answer is None:
+        if op.response is None:
             self.counts[INFO if op.done and op.error is None else FAIL] += 1
             return None
         self.counts[OK] += 1
-        answer: m.GetOk = op.answer
+        answer: m.GetOk = op.response
         context, now_ms, key = answer.context, self.world.now_ms, op.key
         known, uids = self._learn(key, context, answer.values, 0, answer.acked)
         copies = min(self.world.config.n, len(self.world.hosts))
@@ -466,7 +466,7 @@ class Client(Caller):
         op = next(rounds)
         while True:
             yield [op]
-            answer = op.answer
+            answer = op.response
             shown: list[str] = []
             if answer is not None and isinstance(answer, m.Conflict):
                 self.world.mark("auto put refused")
@@ -550,7 +550,7 @@ class Client(Caller):
 
     def on_written(self, op: Op, write: Write, strict: bool) -> Put:
         """Report a put's outcome to the oracle, and learn from its response."""
-        now_ms, answer = self.world.now_ms, op.answer
+        now_ms, answer = self.world.now_ms, op.response
         conflict = answer is not None and isinstance(answer, m.Conflict)
         status = OK
         if answer is None or conflict:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls.answers import merge_crdt_siblings
 from dynamo.client.calls.changes import describe_update
+from dynamo.client.calls.responses import merge_crdt_siblings
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.protocol import outcomes
@@ -104,15 +104,15 @@ def _begun(name: str, op: Op) -> str:
 
 def _ended(name: str, op: Op) -> str:
     what = "get" if op.kind == m.Get else "delete" if op.flags & m.DELETE else "put"
-    if op.answer is None:
+    if op.response is None:
         error = op.error
         maybe = ", maybe applied" if op.maybe_applied else ""
         return f"{name}: {what} -> {type(error).__name__}{maybe}"
-    values = [value_of(value[m.VALUE_PAYLOAD]) for value in merge_crdt_siblings(op.answer.values)]
-    if isinstance(op.answer, m.GetOk):
+    values = [value_of(value[m.VALUE_PAYLOAD]) for value in merge_crdt_siblings(op.response.values)]
+    if isinstance(op.response, m.GetOk):
         shown = " and ".join(map(repr, values)) if values else "nothing"
         return f"{name}: get -> {shown}"
-    if isinstance(op.answer, m.Conflict):
+    if isinstance(op.response, m.Conflict):
         return f"{name}: {what} -> conflicts with {' and '.join(map(repr, values))}"
     beside = f", together with {' and '.join(map(repr, values))}" if values else ""
     return f"{name}: {what} -> ok{beside}"

@@ -23,11 +23,11 @@ def siblings_of(response: m.WithValues) -> list[Any]:
     return Identical(response.values) if getattr(response, "identical", 0) else response.values
 
 
-def answered(op: Op) -> Any:
+def response_of(op: Op) -> Any:
     """Return a finished operation's response (see `ANSWERS`), or raise its error."""
     if op.error is not None:
         raise op.error
-    response = op.answer
+    response = op.response
     assert response is not None, "flows are resumed when their operation has ended"
     if type(response) in _WITH_VALUES and len(response.values) > 1:
         return replace(response, values=merge_crdt_siblings(siblings_of(response)))
