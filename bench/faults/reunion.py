@@ -24,7 +24,7 @@ from dynamo.bench.results.document import document
 from dynamo.bench.results.report import Report, Table, compose, others_busy
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
-from dynamo.client.calls.converged import Verdict
+from dynamo.client.calls.converged import ConvergenceProgress
 from dynamo.core.base.config import Config as NodeConfig
 from dynamo.embedded.ring import Ring
 
@@ -87,13 +87,16 @@ async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
                     keys, lambda n: kv.put(bulk.key_of(n), b"c" * config.size), in_flight=16
                 )
                 await asyncio.sleep(pause_s)
-            owners, verdict = await asyncio.to_thread(owners_of, ring), Verdict(ring.nodes)
+            owners, verdict = (
+                await asyncio.to_thread(owners_of, ring),
+                ConvergenceProgress(ring.nodes),
+            )
             verdict.learn_owners(owners)
             before = await asyncio.to_thread(_exchanged, ring, {})
             back_s = traffic.mark(f"{victim} restarted")
             await asyncio.to_thread(bulk.launch, ring, victim)
             while True:
-                equal = await asyncio.to_thread(lambda: verdict.judge(status(ring, "roots")))
+                equal = await asyncio.to_thread(lambda: verdict.record_round(status(ring, "roots")))
                 at_s = round(time.monotonic() - traffic.began, 2)
                 exchanged = await asyncio.to_thread(_exchanged, ring, before)
                 points.append({"at_s": at_s, "open": len(verdict.open), **exchanged})

@@ -24,7 +24,7 @@ from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import BadLine, line_of, record_of
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.scan import Found, Position, Walk
+from dynamo.client.calls.scan import Position, ScannedKey, Walk
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
@@ -260,7 +260,7 @@ def export_keys(
         advance(len(rows))
 
 
-def _fetch(raw: Raw, walk: Walk, on_stall: Callable[[DynamoError], None]) -> list[Found]:
+def _fetch(raw: Raw, walk: Walk, on_stall: Callable[[DynamoError], None]) -> list[ScannedKey]:
     """Fetch the next keys, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False

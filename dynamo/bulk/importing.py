@@ -27,7 +27,7 @@ from dynamo.bulk.crdt_states import content, is_absorbed, is_state
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import EXPIRED, BadLine, Record, record_of
-from dynamo.client.api.raw import Held, Raw, Stored
+from dynamo.client.api.raw import Raw, Stored, StoredKey
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import (
     BadContext,
@@ -250,7 +250,7 @@ class Importer:
         if isinstance(reply, m.Conflict):
             return False
         if reply.values:  # the coordinator was stale, and another replica has the key
-            stored = Held.of(reply).payloads
+            stored = StoredKey.of(reply).payloads
             equal = set(stored) == {payload}
             if len(stored) == 2 and (
                 equal or (item.record.plain and not any(map(is_state, stored)))
@@ -260,10 +260,10 @@ class Importer:
                 self._warn(item, _SIBLING)
         return True
 
-    def _merge(self, item: ImportItem, payloads: list[bytes], current: Held) -> Flow[str]:
+    def _merge(self, item: ImportItem, payloads: list[bytes], current: StoredKey) -> Flow[str]:
         """Add an exported line to the key without replacing newer data."""
         record, stored = item.record, current.payloads
-        saved = Held.joined([Stored(payload) for payload in payloads])
+        saved = StoredKey.joined([Stored(payload) for payload in payloads])
         missing = list((Counter(payloads) - Counter(stored)).elements())
         missing = [payload for payload in missing if not is_absorbed(payload, stored)]
         if not missing or (stored and split_key(record.full)[0] in self._lww_buckets):

@@ -22,7 +22,7 @@ import msgspec
 from dynamo.bulk.crdt_states import content, is_state, reissued
 from dynamo.bulk.importing import PAUSE_S, RETRY_S
 from dynamo.bulk.progress import Advance
-from dynamo.client.api.raw import Held, Raw, Stored
+from dynamo.client.api.raw import Raw, Stored, StoredKey
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType
 from dynamo.client.options import Level
@@ -113,7 +113,7 @@ class Reverter:
         if row is None:
             return None
         saved = _decode(row[0])
-        values = Held.joined(self._unexpired(saved.values))
+        values = StoredKey.joined(self._unexpired(saved.values))
         return SavedKey(values[:1] if self._last_write_wins else values, saved.identical)
 
     def _unexpired(self, values: list[Stored]) -> list[Stored]:
@@ -140,7 +140,7 @@ class Reverter:
         )
         return Counter(dict(self._db.execute("SELECT action, count(*) FROM plan GROUP BY action")))
 
-    def _matches(self, saved: SavedKey, current: Held, slack_ms: int = 0) -> bool:
+    def _matches(self, saved: SavedKey, current: StoredKey, slack_ms: int = 0) -> bool:
         values = self._unexpired(current.values)
         if len(values) != len(saved.values) or (
             values[1:] and saved.identical != current.identical
@@ -157,7 +157,7 @@ class Reverter:
             unmatched.remove(equal[0])
         return True
 
-    def _live(self) -> Iterator[tuple[bytes, Held]]:
+    def _live(self) -> Iterator[tuple[bytes, StoredKey]]:
         """Yield the selected keys that have a value."""
         raw, selection = self._raw, self._selection
         keys = sorted(selection.keys, reverse=True)
@@ -168,7 +168,7 @@ class Reverter:
                     rows = [(keys[-1], raw.run(raw.read(keys[-1], 0, self._r)))]
                     keys.pop()
                 else:
-                    rows = [(each.full, Held.of(each.response)) for each in raw.fetch(walk)]
+                    rows = [(each.full, StoredKey.of(each.response)) for each in raw.fetch(walk)]
             except DynamoError as error:
                 self._wait(error)
                 walk = raw.walk(selection.match, walk.position, self._r)
@@ -239,7 +239,7 @@ class Reverter:
                 return True
         return False
 
-    def _replace(self, full: bytes, saved: SavedKey, current: Held) -> Flow[bool]:
+    def _replace(self, full: bytes, saved: SavedKey, current: StoredKey) -> Flow[bool]:
         """Replace the versions in `current`. Returns False if another write came first."""
         # Oldest first keeps the order of siblings. A plain value cannot be added to a CRDT.
         ordered = sorted(saved.values, key=lambda value: not is_state(value.payload))[::-1]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.blocking import Client
-from dynamo.client.api.raw import Held, Raw
+from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.client.calls.buckets import Properties
 from dynamo.core.base import groups
 from dynamo.core.base.messages import DELETE
@@ -42,12 +42,12 @@ def _healthy(ring: Ring) -> Iterator[Client]:
         yield kv
 
 
-def _keys(kv: Client) -> dict[bytes, Held]:
+def _keys(kv: Client) -> dict[bytes, StoredKey]:
     raw = Raw(kv)
-    keys: dict[bytes, Held] = {}
+    keys: dict[bytes, StoredKey] = {}
     walk = raw.walk(r="quorum")
     while not walk.complete:
-        keys |= {row.full: Held.of(row.response) for row in raw.fetch(walk)}
+        keys |= {row.full: StoredKey.of(row.response) for row in raw.fetch(walk)}
     return keys
 
 
@@ -55,7 +55,7 @@ def _properties(kv: Client) -> dict[str, Properties]:
     return {name: kv.bucket(name).properties() for name in map(bytes.decode, Raw(kv).properties())}
 
 
-def _restore_keys(kv: Client, saved: dict[bytes, Held]) -> None:
+def _restore_keys(kv: Client, saved: dict[bytes, StoredKey]) -> None:
     raw, current = Raw(kv), _keys(kv)
     new = current.keys() - saved.keys()
     raw.stream(((x, raw.put(x, b"", current[x].context, flags=DELETE)) for x in new), _raise_error)

@@ -17,7 +17,7 @@ import dynamo
 from dynamo.bulk.rollback import KeySelection, Reverter, SavedKey
 from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits
-from dynamo.client.api.raw import Held, Raw
+from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.testing import Ring as SimRing
 from tests.support.commands import run_json, run_text
 
@@ -66,7 +66,7 @@ def snapshot(kv):
     raw = Raw(kv)
     walk, saved = raw.walk(r="all"), {}
     while not walk.complete:
-        saved |= {x.full: SavedKey(*Held.of(x.response)[1:]) for x in raw.fetch(walk)}
+        saved |= {x.full: SavedKey(*StoredKey.of(x.response)[1:]) for x in raw.fetch(walk)}
     return saved
 
 

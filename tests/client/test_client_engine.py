@@ -1122,7 +1122,7 @@ def test_sent_crdt_update_is_retried_only_on_the_same_node() -> None:
 def test_idempotent_crdt_update_is_retried_on_another_node() -> None:
     harness = EngineHarness()
     op = update(harness)
-    op.once = False  # as `changes` sets it for adds
+    op.at_most_once = False  # as `changes` sets it for adds
     attempts = tries(harness)
     harness.session.lost(harness.now, A1)
     attempts += tries(harness)
@@ -1153,7 +1153,7 @@ def test_update_counts_as_doubled_only_if_two_nodes_may_have_applied_it(
 ) -> None:
     harness = EngineHarness()
     op = update(harness)
-    op.once = False
+    op.at_most_once = False
     [(_, message)] = tries(harness)
     harness.answer(A1, failed(message.req, m.TIMED_OUT if maybe else m.UNAVAILABLE, maybe=maybe))
     [(address, message)] = tries(harness)

@@ -19,7 +19,7 @@ import pytest
 
 import dynamo
 from dynamo.admin.transport import AdminTransport
-from dynamo.client.calls.converged import Verdict, unpack_owners
+from dynamo.client.calls.converged import ConvergenceProgress, unpack_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
@@ -408,8 +408,8 @@ def answer(hints: int = 0, **roots: str) -> dict[str, Any]:
     }
 
 
-def verdict() -> Verdict:
-    made = Verdict(["a", "b", "c"])
+def verdict() -> ConvergenceProgress:
+    made = ConvergenceProgress(["a", "b", "c"])
     made.learn_owners([("a", "b"), ("b", "c")])
     return made
 
@@ -418,7 +418,7 @@ def test_roots_count_only_from_the_round_after_the_last_hint() -> None:
     """W1: the target replica was queried before a hint was delivered, and the fallback
     node after.
     """
-    judge = verdict().judge
+    judge = verdict().record_round
     assert not judge({"a": answer(), "b": answer(), "c": answer(hints=1)})
     assert not judge({"a": answer(), "b": answer(), "c": answer()})
     assert not judge({"a": answer(r0="1"), "b": answer(), "c": answer()})
@@ -426,7 +426,7 @@ def test_roots_count_only_from_the_round_after_the_last_hint() -> None:
 
 
 def test_partition_seen_in_sync_stays_converged_despite_new_writes() -> None:
-    judge = verdict().judge
+    judge = verdict().record_round
     judge({"a": answer(), "b": answer(), "c": answer()})
     assert not judge({"a": answer(r0="1"), "b": answer(r0="1", r1="7"), "c": answer()})
     assert judge({"a": answer(r0="2"), "b": answer(r0="1", r1="7"), "c": answer(r1="7")})
@@ -434,8 +434,8 @@ def test_partition_seen_in_sync_stays_converged_despite_new_writes() -> None:
 
 def test_unresponsive_node_prevents_convergence() -> None:
     seen = verdict()
-    seen.judge({"a": answer(), "b": answer(), "c": answer()})
-    assert not seen.judge({"a": answer(), "b": answer()})
+    seen.record_round({"a": answer(), "b": answer(), "c": answer()})
+    assert not seen.record_round({"a": answer(), "b": answer()})
     error = seen.error(1.0)
     assert "no answer from c" in str(error)
     assert "1 partitions differ: 1 (b, c)" in str(error)
@@ -444,7 +444,7 @@ def test_unresponsive_node_prevents_convergence() -> None:
 
 def test_pending_hints_are_reported_by_target_replica() -> None:
     seen = verdict()
-    seen.judge({"a": answer(hints=1200), "b": answer(hints=34), "c": answer()})
+    seen.record_round({"a": answer(hints=1200), "b": answer(hints=34), "c": answer()})
     assert "hints left: 1,234 for c" in str(seen.error(2.0))
     assert seen.error(2.0).nodes == ["c"]
 

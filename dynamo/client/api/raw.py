@@ -20,7 +20,7 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions
 from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of
 from dynamo.client.calls.results import Entry, Written
-from dynamo.client.calls.scan import Found, Position, Walk
+from dynamo.client.calls.scan import Position, ScannedKey, Walk
 from dynamo.client.causality.context import Context
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
@@ -41,7 +41,7 @@ class Stored(NamedTuple):
     expires_ms: int = 0
 
 
-class Held(NamedTuple):
+class StoredKey(NamedTuple):
     """A key's context and values, newest first. `identical` siblings read as one value."""
 
     context: bytes
@@ -49,7 +49,7 @@ class Held(NamedTuple):
     identical: bool
 
     @classmethod
-    def of(cls, response: m.WithValues) -> Held:
+    def of(cls, response: m.WithValues) -> StoredKey:
         values = [
             Stored(*value[m.VALUE_PAYLOAD : m.VALUE_EXPIRES_MS + 1]) for value in response.values
         ]
@@ -110,7 +110,7 @@ class Raw:
         """
         return self._calls.scan_full_keys(match, after, r, partial=r in (1, "one"))
 
-    def fetch(self, walk: Walk) -> list[Found]:
+    def fetch(self, walk: Walk) -> list[ScannedKey]:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
         scanned = list(iter(walk.take, None))
         if not scanned:
@@ -125,12 +125,12 @@ class Raw:
         held = yield from self.read(full, weight_bytes)
         return held.context, Identical(held.payloads) if held.identical else held.payloads
 
-    def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[Held]:
+    def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[StoredKey]:
         """Read a key. `weight_bytes` is the caller's memory, counted towards the batch's limit."""
         op = self._calls.get_op(full, self._calls.deadline_ms(), ReadOptions(r))
         op.size += weight_bytes
         yield op
-        return Held.of(response_of(op))
+        return StoredKey.of(response_of(op))
 
     def put(
         self,
@@ -168,7 +168,7 @@ class Raw:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
         calls, began = self._calls, logical_time()
         op = self._driver.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
-        return operations.entry_of(calls, key, began, op), Held.of(response_of(op)).values
+        return operations.entry_of(calls, key, began, op), StoredKey.of(response_of(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""

@@ -211,7 +211,7 @@ def update(
     # A node that is still applying a large batch looks unresponsive. Sending the batch to the
     # other replicas would keep all of them busy at once.
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries
-    op.once = outlasts_try or not cv.repeatable(changes)
+    op.at_most_once = outlasts_try or not cv.repeatable(changes)
     yield op
     calls.context_cache().updated(full, response_of(op).context)
 

@@ -17,7 +17,7 @@ from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -70,7 +70,7 @@ def _pause(calls: CallContext, until_ms: int) -> Generator[list[Op], list[Op], N
             yield []
 
 
-def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
+def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
     """Delete the scanned versions of a key. Returns False if another write got there first."""
     full, latest = scanned.full, scanned.response
     stamp_ms = max((value[m.VALUE_STAMP_MS] for value in latest.values), default=0)

@@ -44,7 +44,7 @@ Owners = list[tuple[str, ...]]
 Rounds = Generator[list[Op], list[Op], Any]
 
 
-class Verdict:
+class ConvergenceProgress:
     """The progress of a convergence check, and what is still missing."""
 
     def __init__(self, nodes: list[str]) -> None:
@@ -66,7 +66,7 @@ class Verdict:
         self.owners = owners
         self.open = sorted({*self.open, *changed})
 
-    def judge(self, reports: Reports) -> bool:
+    def record_round(self, reports: Reports) -> bool:
         """Process one round of responses. Returns True once everything is equal."""
         self.silent = [name for name in self.nodes if name not in reports]
         self.owed = {}
@@ -125,7 +125,7 @@ class Verdict:
             named.append(f"and {len(partition_ids) - NAMED_MAX:,} more")
         return ", ".join(named)
 
-    def judge_bucket(self, partition_ids: list[int], reports: Reports) -> None:
+    def record_bucket_round(self, partition_ids: list[int], reports: Reports) -> None:
         """Close the partitions whose replicas agree on the requested bucket."""
         for partition in partition_ids:
             held = [reports.get(name, {}).get(str(partition)) for name in self.owners[partition]]
@@ -170,39 +170,41 @@ class Convergence:
         if first.response is None:
             raise first.error
         began_ms = first.started_ms
-        verdict = Verdict([name for name, *_ in first.response.members])
+        progress = ConvergenceProgress([name for name, *_ in first.response.members])
         pause_ms, synced_ms = FIRST_PAUSE_MS, began_ms - SYNC_EVERY_MS
         while True:
             if self._now_ms - synced_ms >= SYNC_EVERY_MS:
                 synced_ms = self._now_ms
-                yield from self._trigger_sync(verdict)
-            reports = yield from self._ask(verdict.nodes, "roots")
-            if verdict.judge(reports):
+                yield from self._trigger_sync(progress)
+            reports = yield from self._ask(progress.nodes, "roots")
+            if progress.record_round(reports):
                 return None
-            if self._prefix and verdict.compared and not verdict.silent:
-                partition_ids = verdict.open[:ROUND_PARTITIONS_MAX]
+            if self._prefix and progress.compared and not progress.silent:
+                partition_ids = progress.open[:ROUND_PARTITIONS_MAX]
                 names = ",".join(map(str, partition_ids))
                 what = f"bucket {self._prefix.hex()} {names}"
-                verdict.judge_bucket(partition_ids, (yield from self._ask(verdict.nodes, what)))
-                if not verdict.open:
+                progress.record_bucket_round(
+                    partition_ids, (yield from self._ask(progress.nodes, what))
+                )
+                if not progress.open:
                     return None
             if self._now_ms >= self._until_ms:
-                raise verdict.error((self._now_ms - began_ms) / 1000)
+                raise progress.error((self._now_ms - began_ms) / 1000)
             end_ms = min(self._now_ms + pause_ms, self._until_ms)
             yield from self._gather([Op(PAUSE, b"", end_ms)])
             pause_ms = min(LONGEST_PAUSE_MS, pause_ms * 3 // 2)
 
-    def _trigger_sync(self, verdict: Verdict) -> Rounds:
+    def _trigger_sync(self, progress: ConvergenceProgress) -> Rounds:
         """Trigger anti-entropy on every node, and refresh the replica lists (W4)."""
-        yield from self._ask(verdict.nodes, SYNC)
+        yield from self._ask(progress.nodes, SYNC)
         until_ms = self._round_ms()
-        ops = [ring_request(name, until_ms) for name in verdict.nodes]
+        ops = [ring_request(name, until_ms) for name in progress.nodes]
         ended = yield from self._gather(ops)
         rings = [op.response for op in ended if op.response is not None]
         if rings:
             latest = max(rings, key=lambda ring: ring.version)
-            verdict.nodes = [name for name, *_ in latest.members]
-            verdict.learn_owners(latest_owners(rings))
+            progress.nodes = [name for name, *_ in latest.members]
+            progress.learn_owners(latest_owners(rings))
 
     def _ask(self, names: list[str], what: str) -> Rounds:
         """Request STATUS from these nodes, omitting those that do not respond in time.

@@ -32,7 +32,7 @@ from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadOpti
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Entry, Written, expiry_of
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.calls.trace import summary
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import logical_time
@@ -153,7 +153,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
     )
 
 
-def scanned_entry(calls: CallContext, scanned: Found) -> Entry[Any]:
+def scanned_entry(calls: CallContext, scanned: ScannedKey) -> Entry[Any]:
     """Build a scan's next entry. Prefetched keys count as read only from this point."""
     return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op)
 

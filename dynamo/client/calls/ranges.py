@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, batch
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import READ_BYTES, Fetch, Found
+from dynamo.client.calls.scan import READ_BYTES, Fetch, ScannedKey
 from dynamo.client.errors import (
     ConfigurationError,
     KeyInvalid,
@@ -125,7 +125,7 @@ class RangeWalk:
         self._clock = clock
         self._expected = [full[len(head) :] for full in expected if full.startswith(head)]
         self._keys: deque[bytes] = deque()  # listed and not read
-        self._ready: deque[Found] = deque()
+        self._ready: deque[ScannedKey] = deque()
         self.largest = 0  # the size of the largest row in `_keys` when it was listed
         self._absent = 0  # listed keys without a value; later pages allow for as many again
 
@@ -135,7 +135,7 @@ class RangeWalk:
         exhausted = not self._keys and self._span.low >= self._span.high
         return not self._ready and (exhausted or self._left == 0)
 
-    def take(self) -> Found | None:
+    def take(self) -> ScannedKey | None:
         """Return the next key, or None if `fetch` must run first."""
         return self._ready.popleft() if self._ready else None
 
@@ -193,7 +193,7 @@ class RangeWalk:
             if error is not None:
                 raise error
             self._keys.popleft()
-            scanned = Found(self._head + key, results.found[key], began)
+            scanned = ScannedKey(self._head + key, results.found[key], began)
             if not scanned.response.values:
                 self._absent += 1
                 continue

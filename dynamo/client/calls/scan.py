@@ -77,7 +77,7 @@ Position = tuple[int, bytes]  # a partition, and the storage key to continue aft
 Fetch = Generator[list[Op], list[Op], None]
 
 
-class Found(NamedTuple):
+class ScannedKey(NamedTuple):
     """A key with a value. `op` is the read that found it. For `began`, see `ContextCache.read`."""
 
     full: bytes
@@ -144,7 +144,7 @@ class Walk:
             self._front = after
         self._taken = self._read_upto = self._front
         self._keys: deque[bytes] = deque()  # listed and not read, as storage keys
-        self._ready: deque[Found] = deque()
+        self._ready: deque[ScannedKey] = deque()
         self._left_out: dict[str, int] = {}  # replica -> fetches that skip it
         self._pace = PACE_MIN
         self._window = 1
@@ -152,7 +152,7 @@ class Walk:
 
     # --- for drivers --------------------------------------------------------------------------
 
-    def take(self) -> Found | None:
+    def take(self) -> ScannedKey | None:
         """Return the next key, or None if `fetch` must run first."""
         if not self._ready:
             return None
@@ -473,7 +473,7 @@ class Walk:
                 return
             self._keys.popleft()
             self._read_upto = (partition_of_storage_key(skey), skey)
-            scanned = Found(skey_key(skey), results.found[skey], began)
+            scanned = ScannedKey(skey_key(skey), results.found[skey], began)
             if scanned.response.values:
                 self._ready.append(scanned)
                 size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.response.values)

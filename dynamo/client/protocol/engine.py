@@ -686,7 +686,7 @@ class Engine(RequestRouter):
         if op.pin or self._via:
             name = (self._via or op.pin) if op.relayable else (op.pin or self._via)
             return ring.pinned(name, self._nodes)
-        if op.once and (op.open or op.maybe_applied):
+        if op.at_most_once and (op.open or op.maybe_applied):
             return ring.pinned(op.pinned_address, self._nodes)
         for node in (ring.readers if op.spread else ring.owners)[op.partition]:
             if not node.avoided:

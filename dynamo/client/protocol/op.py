@@ -69,6 +69,7 @@ class Op:
     __slots__ = (
         "asked",
         "asked_ms",
+        "at_most_once",
         "batch_entry",
         "binding",
         "blocked_on",
@@ -85,7 +86,6 @@ class Op:
         "kind",
         "mode",
         "notes",
-        "once",
         "open",
         "params",
         "partition",
@@ -133,10 +133,10 @@ class Op:
         self.size = len(key)
         # A non-idempotent update goes only to the node at `pinned_address` once it may have been
         # applied (T4). Callers reset this for idempotent updates.
-        self.once = False
+        self.at_most_once = False
         if kind is m.Put:
             self.size += len(context) + len(self.params.payload)
-            self.once = self.params.flags & m.UPDATE != 0
+            self.at_most_once = self.params.flags & m.UPDATE != 0
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
@@ -250,7 +250,7 @@ class Attempt:
         """Build the request for the ring at `version`, and mark the attempt as sent."""
         op = self.op
         # An update that cannot have been applied is sent as a first attempt.
-        first = op is not None and op.once and not op.maybe_applied
+        first = op is not None and op.at_most_once and not op.maybe_applied
         self.sent = True
         self.sent_ms = now_ms
         if op is None:

@@ -100,7 +100,7 @@ def _facts(op: Op, now_ms: int) -> dict[str, Any]:
 
 
 def _hint(op: Op) -> str | None:
-    if op.maybe_applied and op.once:
+    if op.maybe_applied and op.at_most_once:
         return (
             f"{errors.MAYBE_APPLIED}, or may be applied later. Read the key before retrying: "
             "an increment would count twice"

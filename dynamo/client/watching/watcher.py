@@ -26,7 +26,7 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import CallContext, ReadOptions
 from dynamo.client.calls.freshness import at_least
 from dynamo.client.calls.ranges import affordable, span_of
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
 from dynamo.client.options import Level
@@ -67,7 +67,7 @@ class Watcher:
         busy: Callable[[], bool] = lambda: False,
     ) -> None:
         """`busy` returns whether the client has so much in flight that reads must queue."""
-        self.ready: deque[Found] = deque()  # states to deliver
+        self.ready: deque[ScannedKey] = deque()  # states to deliver
         self.closed = False
         self.span = span_of()  # the part of a group to follow; set it before the first `fetch`
         self.from_now = False  # deliver nothing until the initial state is read; also set it first
@@ -256,9 +256,9 @@ class Watcher:
             return
         if self._is_group:
             page.pop(self._topic, None)
-        outcomes: dict[bytes, Found | Exception | None] = {}
+        outcomes: dict[bytes, ScannedKey | Exception | None] = {}
 
-        def ended(full: bytes, state: Found | None, error: Exception | None) -> None:
+        def ended(full: bytes, state: ScannedKey | None, error: Exception | None) -> None:
             outcomes[full] = state if error is None else error
 
         yield from stream(((full, self._read(full)) for full in page), ended, self._calls.options)
@@ -289,7 +289,7 @@ class Watcher:
             self._mark(full)
         self._succeeded(self._topic, event)
 
-    def _read(self, full: bytes) -> Flow[Found | None]:
+    def _read(self, full: bytes) -> Flow[ScannedKey | None]:
         """Read a state that is not older than the last. None means that the key is still absent."""
         calls, began = self._calls, logical_time()
         op = yield calls.get_op(full, calls.deadline_ms(), self._read_options)
@@ -298,7 +298,7 @@ class Watcher:
             raise op.error
         version = self._versions.get(full)
         if version is None:
-            return Found(full, op, began)
+            return ScannedKey(full, op, began)
         # For a key that stays absent, the checks only free memory and must not delay other changes.
         absent = not version.values and not op.response.values
         if absent and version.lacks_deleted(peek(op.response.context)):
@@ -317,9 +317,9 @@ class Watcher:
             raise
         if purged:
             version.forget_purged()
-        return Found(full, op, began)
+        return ScannedKey(full, op, began)
 
-    def _accept(self, state: Found) -> None:
+    def _accept(self, state: ScannedKey) -> None:
         full, op = state.full, state.op
         self._largest = max(self._largest, sum(len(v[m.VALUE_PAYLOAD]) for v in op.response.values))
         version = self._versions.setdefault(full, Version())

@@ -8,7 +8,7 @@ from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
@@ -52,7 +52,7 @@ def delete_all_removes_newer_writes(patcher: Patcher) -> None:
     """After a conflict, `delete_all` reads the key again and deletes whatever it finds."""
     real = clearing.delete_scanned
 
-    def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
+    def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
         if (yield from real(calls, scanned)):
             return True
         op = calls.get_op(scanned.full, calls.deadline_ms())
@@ -68,7 +68,7 @@ def delete_all_skips_conflicts(patcher: Patcher) -> None:
     """`delete_all` skips a key that gained a sibling, leaving the scanned value in place."""
     real = clearing.delete_scanned
 
-    def delete_scanned(calls: CallContext, scanned: Found) -> Flow[bool]:
+    def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
         op = next(real(calls, scanned))
         yield op
         return isinstance(response_of(op), m.PutOk)

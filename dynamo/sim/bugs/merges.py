@@ -24,11 +24,11 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
     real = Engine._pick
 
     def pick(self: Engine, now_ms: int, op: Op) -> Node:
-        once, op.once = op.once, False
+        once, op.at_most_once = op.at_most_once, False
         try:
             return real(self, now_ms, op)
         finally:
-            op.once = once
+            op.at_most_once = once
 
     patcher.set(Engine, "_pick", pick)
 

@@ -88,7 +88,7 @@ class Reach(Checker):
         near = self._within_reach(client.name)
         if near is None:
             return
-        if op.once and len(near) < len(world.hosts):
+        if op.at_most_once and len(near) < len(world.hosts):
             return  # an update waits only for the node that it was sent to (T4)
         near = [name for name in near if world.census.member_names(name)]
         if op.pin and (op.pin not in near or op.pin in world.clones.fronts):

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dynamo.client.calls import ranges
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op
@@ -70,7 +70,7 @@ def read_range(client: Client) -> Lane:
         query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
     )
     began_ms = world.now_ms
-    found: list[Found] = []
+    found: list[ScannedKey] = []
     try:
         while not walk.complete and world.now_ms < client.until_ms:
             for ops in fetch(walk):
@@ -85,7 +85,9 @@ def read_range(client: Client) -> Lane:
     _check(client, query, found, walk.complete, began_ms)
 
 
-def _check(client: Client, query: Query, found: list[Found], complete: bool, began_ms: int) -> None:
+def _check(
+    client: Client, query: Query, found: list[ScannedKey], complete: bool, began_ms: int
+) -> None:
     oracle, now_ms = client.oracle, client.world.now_ms
     what = f"a range read by {client.name} from {began_ms} to {now_ms}"
     keys, returned = query.keys(), [item.full for item in found]

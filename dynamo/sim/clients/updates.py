@@ -78,7 +78,7 @@ def _update(
     element = element or write.uid
     steps = steps_of(element.encode())
     op.params = msgspec.structs.replace(op.params, payload=msgspec.msgpack.encode([kind, steps]))
-    op.once = not cv.repeatable(steps)
+    op.at_most_once = not cv.repeatable(steps)
     few_ids = client.world.config.ids_max < FEW_IDS
 
     def twice() -> bool:

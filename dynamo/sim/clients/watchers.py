@@ -13,7 +13,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from dynamo.client.calls.scan import Found
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
@@ -136,7 +136,7 @@ class Observer(Caller):
             self._check(self._watcher.ready.popleft())
         self.world.at(self.world.now_ms + self.rng.choice((1, 1, 5, 80)), self._fetch)
 
-    def _check(self, found: Found) -> None:
+    def _check(self, found: ScannedKey) -> None:
         oracle, key, response = self.world.oracle, found.full, found.response
         self.world.mark("watch delivered a state")
         last = self.delivered[key]

@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from dynamo.client.api.virtual import VirtualAsyncClient, VirtualClient
-from dynamo.client.calls.converged import Verdict
+from dynamo.client.calls.converged import ConvergenceProgress
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.deadlines import Clock
 from dynamo.client.errors import ClientClosed
@@ -132,13 +132,13 @@ class Ring(Stage, Clock):
         and nodes. A ring rarely converges while faults are being injected, so call `heal()` first.
         """
         began_ms = self.world.now_ms
-        verdict = Verdict(self.nodes)
+        progress = ConvergenceProgress(self.nodes)
         table = self.world.table
-        verdict.learn_owners([table.owners(partition) for partition in range(table.partitions)])
-        while not verdict.judge(self._reports("roots")):
+        progress.learn_owners([table.owners(partition) for partition in range(table.partitions)])
+        while not progress.record_round(self._reports("roots")):
             passed = (self.world.now_ms - began_ms) / 1000
             if passed >= as_seconds(timeout):
-                raise verdict.error(passed)
+                raise progress.error(passed)
             self.advance(0.02)
 
     def status(self) -> dict[str, Any]:
