@@ -22,7 +22,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.bulk.progress import Advance
-from dynamo.bulk.records import BadLine, line_of, record_of
+from dynamo.bulk.records import BadLine, format_line, parse_line
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Position, ScannedKey, Walk
 from dynamo.client.errors import DynamoError
@@ -137,7 +137,7 @@ class ExportFile:
         if not last:
             return None
         try:
-            skey = storage_key(record_of(last, b"").full, self._scope.partitions)
+            skey = storage_key(parse_line(last, b"").full, self._scope.partitions)
         except BadLine:
             raise self._invalid_line() from None
         return partition_of_storage_key(skey), skey
@@ -245,7 +245,7 @@ def export_keys(
             totals.siblings += len(values)
             ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
             lines.append(
-                line_of(
+                format_line(
                     row.full,
                     [value[m.VALUE_PAYLOAD] for value in values],
                     context,

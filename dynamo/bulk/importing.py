@@ -26,7 +26,7 @@ from collections.abc import Iterable, Iterator
 from dynamo.bulk.crdt_states import content, is_absorbed, is_state
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
 from dynamo.bulk.progress import Advance
-from dynamo.bulk.records import EXPIRED, BadLine, Record, record_of
+from dynamo.bulk.records import EXPIRED, BadLine, Record, parse_line
 from dynamo.client.api.raw import Raw, Stored, StoredKey
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import (
@@ -119,7 +119,7 @@ class Importer:
                 self.lines += 1
                 try:
                     yield ImportItem(
-                        RecordPosition(number, number), record_of(line, self._bucket), len(line)
+                        RecordPosition(number, number), parse_line(line, self._bucket), len(line)
                     )
                 except BadLine as error:
                     self.skips.add(error.reason, number)

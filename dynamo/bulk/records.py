@@ -79,7 +79,7 @@ class Record(NamedTuple):
 # --- writing ----------------------------------------------------------------------------------
 
 
-def line_of(
+def format_line(
     full: bytes,
     payloads: list[bytes],
     context: bytes,
@@ -137,7 +137,7 @@ def _sibling(payload: bytes) -> bytes:
 # --- parsing ----------------------------------------------------------------------------------
 
 
-def record_of(line: bytes, bucket: bytes) -> Record:
+def parse_line(line: bytes, bucket: bytes) -> Record:
     """Parse a line, with `bucket` as the default bucket. Raises BadLine."""
     try:
         fields = _of_json(line)

@@ -23,7 +23,7 @@ import msgspec
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback
 from dynamo.bulk.progress import Advance, start_step
-from dynamo.bulk.records import line_of
+from dynamo.bulk.records import format_line
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
@@ -185,7 +185,7 @@ def export_lines(
     """Yield a line for every key with a value, reporting rows read to `advance`."""
     for full, values, context in merged_keys(readers, totals, aside, advance):
         payloads, ends = [x[dvv.PAYLOAD] for x in values], [x[dvv.EXPIRES_MS] for x in values]
-        line = line_of(full, payloads, context, ends, dvv.are_identical(values))
+        line = format_line(full, payloads, context, ends, dvv.are_identical(values))
         totals.keys += 1
         totals.siblings += len(values)
         totals.bytes += len(line)

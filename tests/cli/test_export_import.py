@@ -25,7 +25,7 @@ from dynamo.admin.errors import Refused
 from dynamo.bulk import exporting, importing
 from dynamo.bulk.exporting import ExportFile, ExportScope, ExportTotals, export_keys
 from dynamo.bulk.importing import Importer, ImportStalled
-from dynamo.bulk.records import BadLine, line_of, record_of
+from dynamo.bulk.records import BadLine, format_line, parse_line
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.api.raw import Raw
@@ -78,8 +78,8 @@ def payload(value: Any) -> bytes:
 
 def round_trip(payloads: list[bytes], full: bytes = FULL) -> dict[str, Any]:
     """Check that a line round-trips, and return it as parsed JSON."""
-    line = line_of(full, payloads, b"context")
-    record = record_of(line, b"default")
+    line = format_line(full, payloads, b"context")
+    record = parse_line(line, b"default")
     assert record == (full, payloads, b"context", False, {})
     assert line.endswith(b"}\n")
     assert line.count(b"\n") == 1
@@ -134,13 +134,13 @@ def test_any_payload_round_trips(raw):
 
 
 def test_short_form_record():
-    record = record_of(b'{"key": "k", "value": {"a": 1}}', b"mine")
+    record = parse_line(b'{"key": "k", "value": {"a": 1}}', b"mine")
     assert record == (full_key(b"mine", b"k"), [payload({"a": 1})], None, True, {})
-    assert record_of(b'{"key": "k", "value": null, "bucket": "b"}', b"x")[:2] == (
+    assert parse_line(b'{"key": "k", "value": null, "bucket": "b"}', b"x")[:2] == (
         full_key(b"b", b"k"), [payload(None)],
     )  # fmt: skip
-    assert record_of(b'{"key": "k", "value": 36893488147419103232}', b"x")[1] == [payload(2**65)]
-    assert record_of(b'{"key": "k", "siblings": [1, 2]}', b"x")[2:] == (None, False, {})
+    assert parse_line(b'{"key": "k", "value": 36893488147419103232}', b"x")[1] == [payload(2**65)]
+    assert parse_line(b'{"key": "k", "siblings": [1, 2]}', b"x")[2:] == (None, False, {})
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_short_form_record():
 )
 def test_invalid_lines_report_a_reason(line, reason):
     with pytest.raises(BadLine) as info:
-        record_of(line, b"default")
+        parse_line(line, b"default")
     assert info.value.reason == reason
 
 
@@ -210,7 +210,7 @@ def exported(
 
 
 def siblings_of(lines: list[bytes]) -> dict[bytes, Counter[bytes]]:
-    records = [record_of(line, b"default") for line in lines]
+    records = [parse_line(line, b"default") for line in lines]
     return {record.full: Counter(record.payloads) for record in records}
 
 
@@ -298,7 +298,7 @@ def test_import_preserves_expiry(sim):
     with sim.client() as kv:
         now_ms = Raw(kv).wall_ms()
     ends_ms = [now_ms + 60_000, 0, now_ms - 1]
-    line = line_of(FULL, [payload("soon"), payload("never"), payload("over")], b"", ends_ms)
+    line = format_line(FULL, [payload("soon"), payload("never"), payload("over")], b"", ends_ms)
     assert json.loads(line)["expires_ms"] == ends_ms
     with sim.client() as kv:
         import_lines(kv, line)
@@ -307,7 +307,7 @@ def test_import_preserves_expiry(sim):
         fields = [json.loads(text) for text in exported(kv)]
         ends = dict(zip(fields[0]["siblings"], fields[0]["expires_ms"], strict=True))
         assert ends == {"never": 0, "soon": now_ms + 60_000}
-        gone = import_lines(kv, line_of(FULL, [payload("over")], b"", [now_ms - 1]))
+        gone = import_lines(kv, format_line(FULL, [payload("over")], b"", [now_ms - 1]))
         assert gone.skips.counts == {"expired since it was exported": 1}
 
 
@@ -465,17 +465,19 @@ def export_file(path: Path, scope: ExportScope = SCOPE) -> tuple[ExportFile, Exp
 def test_export_file_appears_only_when_complete(tmp_path):
     output, _ = export_file(tmp_path)
     assert output.open(False) is None
-    output.write(line_of(FULL, [payload(1)], b""))
+    output.write(format_line(FULL, [payload(1)], b""))
     assert not output.path.exists()
     output.finish()
-    assert output.path.read_bytes() == line_of(FULL, [payload(1)], b"")
+    assert output.path.read_bytes() == format_line(FULL, [payload(1)], b"")
     assert list(tmp_path.iterdir()) == [output.path]
 
 
 def test_partial_export_resumes_after_its_last_complete_line(tmp_path):
     output, _ = export_file(tmp_path)
     output.open(False)
-    whole = b"".join(line_of(full_key(b"b", b"%d" % i), [payload(i)] * 2, b"") for i in range(3))
+    whole = b"".join(
+        format_line(full_key(b"b", b"%d" % i), [payload(i)] * 2, b"") for i in range(3)
+    )
     output.write(whole + b'{"bucket":"b","key":"torn')
     output.close()
     again, counts = export_file(tmp_path)
@@ -511,7 +513,7 @@ def test_partial_file_of_another_export_is_not_resumed(tmp_path, other):
     """Appending to it would produce a file with keys missing."""
     output, _ = export_file(tmp_path, other)
     output.open(False)
-    output.write(line_of(FULL, [payload(1)], b""))
+    output.write(format_line(FULL, [payload(1)], b""))
     output.close()
     again, _ = export_file(tmp_path)
     with pytest.raises(Refused, match="another export"):
@@ -536,7 +538,7 @@ def test_export_that_skipped_nodes_is_not_resumed_as_a_full_export(tmp_path):
     for scope in (SCOPE, rest, rest):  # a full export may be resumed as a partial one
         output, _ = export_file(tmp_path, scope)
         output.open(False)
-        output.write(line_of(FULL, [payload(1)], b""))
+        output.write(format_line(FULL, [payload(1)], b""))
         output.close()
     again, _ = export_file(tmp_path)
     with pytest.raises(Refused, match="keys may be missing from it"):
@@ -674,7 +676,7 @@ class TestCommands:
         assert len(out.splitlines()) == 11
 
     def test_interrupted_export_resumes(self, capsys, tmp_path, monkeypatch):
-        real, done = exporting.line_of, []
+        real, done = exporting.format_line, []
 
         def interrupted(*args: Any) -> bytes:
             done.append(1)
@@ -683,11 +685,11 @@ class TestCommands:
             return real(*args)
 
         file = tmp_path / "f"
-        monkeypatch.setattr(exporting, "line_of", interrupted)
+        monkeypatch.setattr(exporting, "format_line", interrupted)
         _, err = run(capsys, "export", str(file), code=exits.INTERRUPTED)
         assert f"keys so far, in {file}.partial" in " ".join(err.split())
         assert not file.exists()
-        monkeypatch.setattr(exporting, "line_of", real)
+        monkeypatch.setattr(exporting, "format_line", real)
         _, err = run(capsys, "export", str(file))
         assert "; resuming" in err
         whole, _ = run(capsys, "export")
@@ -809,7 +811,7 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
             fill(kv)
         with monkeypatch.context() as patch:
             patch.setattr(
-                exporting, "line_of", dying(exporting.line_of, 700, lambda: ring.kill("n2"))
+                exporting, "format_line", dying(exporting.format_line, 700, lambda: ring.kill("n2"))
             )
             ring.start("n2")
             report = run_json(capsys, "export", str(out))
@@ -859,7 +861,9 @@ def test_city_dataset_round_trips_while_nodes_crash(capsys, tmp_path, monkeypatc
         ring.start("n2")
         with monkeypatch.context() as patch:
             patch.setattr(
-                exporting, "line_of", dying(exporting.line_of, half, lambda: ring.kill("n4"))
+                exporting,
+                "format_line",
+                dying(exporting.format_line, half, lambda: ring.kill("n4")),
             )
             assert run_json(capsys, "export", str(out))["keys"] == len(cities)
         exported_s = time.monotonic()

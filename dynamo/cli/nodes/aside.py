@@ -47,7 +47,7 @@ def aside(shell: Shell, offer: bool, forget: bool, node: str) -> int:
 
 
 def _export(shell: Shell, holders: list[KeyHolder], partitions: int) -> int:
-    from dynamo.bulk.records import line_of
+    from dynamo.bulk.records import format_line
 
     keys = deletes = 0
     for rows in rows_by_key(shell.connection, holders, partitions):
@@ -56,7 +56,7 @@ def _export(shell: Shell, holders: list[KeyHolder], partitions: int) -> int:
         if ends_ms:
             keys += 1
             full = bytes.fromhex(rows[0]["key"])
-            sys.stdout.buffer.write(line_of(full, list(ends_ms), b"", list(ends_ms.values())))
+            sys.stdout.buffer.write(format_line(full, list(ends_ms), b"", list(ends_ms.values())))
     sys.stdout.buffer.flush()
     if not keys and not deletes:
         shell.say("No keys are set aside.")

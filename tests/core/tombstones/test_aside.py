@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo.bulk.records import record_of
+from dynamo.bulk.records import parse_line
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO
@@ -119,7 +119,7 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
     capsys.readouterr()
     assert main(["aside"]) == exits.OK
     out, err = capsys.readouterr()
-    records = [record_of(line.encode(), b"") for line in out.splitlines()]
+    records = [parse_line(line.encode(), b"") for line in out.splitlines()]
     assert sorted(record.full for record in records) == [hand.full("a"), hand.full("b")]
     assert [record.payloads for record in records] == [[PAYLOAD]] * 2
     assert "2 keys." in err
