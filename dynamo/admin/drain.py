@@ -65,7 +65,7 @@ def await_hint_delivery(
     return {target: count for target, count in status["hints"].items() if count}
 
 
-def refuse_if_needed(ring_survey: Survey, name: str) -> None:
+def check_safe_to_stop(ring_survey: Survey, name: str) -> None:
     """Raise Refused if a partition would fall below W live replicas without `name`."""
     before = set(ring_survey.partitions_below(ring_survey.w))
     affected = [

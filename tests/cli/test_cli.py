@@ -810,11 +810,11 @@ def test_network_partition_is_distinguished_from_a_newly_started_node() -> None:
 
 
 def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None:
-    from dynamo.cli.nodes.stopping import refuse_if_needed
+    from dynamo.admin.drain import check_safe_to_stop
 
-    refuse_if_needed(survey_of(), "n1")
+    check_safe_to_stop(survey_of(), "n1")
     with pytest.raises(Refused, match=r"W=2 live replicas, because n4"):
-        refuse_if_needed(survey_of({"n4"}), "n1")
+        check_safe_to_stop(survey_of({"n4"}), "n1")
 
 
 def test_key_placement_matches_the_ring_table() -> None:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dynamo.admin.drain import refuse_if_needed
+from dynamo.admin.drain import check_safe_to_stop
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.survey import survey
 from dynamo.cli.common import exits
@@ -91,7 +91,7 @@ def _check(shell: Shell, settings: Settings) -> None:
     except ConnectionError:
         return
     if len(ring_survey.ring.nodes) > 1 and settings.name in ring_survey.answers:
-        refuse_if_needed(ring_survey, settings.name)
+        check_safe_to_stop(ring_survey, settings.name)
 
 
 # --- the process ----------------------------------------------------------------------------------
