@@ -120,8 +120,8 @@ def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = 
         def changes(self) -> list[str]:
             return list(changes)
 
-        def closed(self) -> list[str]:
-            return list(closed)
+        def refusals(self) -> dict[str, str]:
+            return {text.partition(" ")[0]: text for text in closed}
 
     result = assess(findings.Facts(found, Given({}, None, [])))
     return Verdict(result.level, result.sentence, [each.what for each in result.findings])
