@@ -359,7 +359,6 @@ def describe_versions(survey: Survey) -> str:
 
 # --- shared messages ------------------------------------------------------------------------------
 
-STATE_STYLES = {"up": "green", "suspect": "yellow", "down": "bold red"}
 PARTITIONS_SHOWN = 5
 ACCEPT = "restore them from a backup, or run dynamo repair accept"
 

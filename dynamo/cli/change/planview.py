@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dynamo.admin import suggest
-from dynamo.admin.survey import STATE_STYLES
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
@@ -56,7 +55,7 @@ def _node_table(plan: reports.Plan) -> Any:
         cells += [str(node["weight"])] if weights else []
         shown = node["state"].upper() if node["state"] == "down" else node["state"]
         label = labels.get(node["node"], "")
-        state = (shown, STATE_STYLES.get(node["state"], ""))
+        state = (shown, show.STATE_STYLES.get(node["state"], ""))
         cells.append(show.text(state, (f", {label}" if label else "", "bold")))
         cells += [
             _change(node["primary_now"], node["primary_after"], plan["partitions"]),

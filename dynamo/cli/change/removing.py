@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.admin.survey import STATE_STYLES, Survey, survey
+from dynamo.admin.survey import Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text, plural
@@ -23,7 +23,7 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
         show.text(
             (node, "bold"),
             "  ",
-            (state.upper() + since if state == "down" else state, STATE_STYLES[state]),
+            (state.upper() + since if state == "down" else state, show.STATE_STYLES[state]),
             f"   primary for {100 * primary:.1f} % of the keys, replica for {100 * replica:.1f} %",
         )
     )

@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo.admin import suggest
 from dynamo.admin.membership import Membership, membership
-from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
+from dynamo.admin.survey import Survey, ask_those, survey
 from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -144,7 +144,7 @@ def _gossip_rows(
     largest = sides[0] if sides else []
     for name in ring_survey.ring.nodes:
         state = ring_survey.state(name)
-        shown = show.text((state.upper() if state == "down" else state, STATE_STYLES[state]))
+        shown = show.text((state.upper() if state == "down" else state, show.STATE_STYLES[state]))
         reply = replies.get(name)
         if not reply or "hash" not in reply:
             yield (name, shown, *("–" for _ in range(5)))

@@ -30,6 +30,7 @@ else:
 EXPLICIT_TEXT = "dynamo.explicit_text"  # in click's `Context.meta`: the keys given as text:KEY
 # Tables in a pipe are as wide as their content; on a terminal they are fitted to it.
 PIPE_COLUMNS = 1_000
+STATE_STYLES = {"up": "green", "suspect": "yellow", "down": "bold red"}
 
 
 def json_line(obj: object, stream: IO[str]) -> str:

@@ -10,7 +10,7 @@ import click
 
 from dynamo.admin.membership import Membership, membership
 from dynamo.admin.placement import encode_key, key_placement
-from dynamo.admin.survey import STATE_STYLES, Survey, survey
+from dynamo.admin.survey import Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
@@ -95,7 +95,7 @@ def _chain(names: Sequence[str], states: dict[str, str]) -> list[str | tuple[str
     for number, name in enumerate(names, 1):
         state = states[name]
         parts += [f"{'   ' if parts else ''}{number} ", (name, "bold"), " "]
-        parts.append((state.upper() if state == "down" else state, STATE_STYLES[state]))
+        parts.append((state.upper() if state == "down" else state, show.STATE_STYLES[state]))
     return parts
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.connection import Topology
 from dynamo.admin.membership import Membership
-from dynamo.admin.survey import STATE_STYLES, Survey
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import plural
@@ -145,7 +145,7 @@ def _node_table(diagram: RingDiagram) -> Any:
         cells: list[Any] = [show.text((f" {node.sign} ", _on(node.colour))), node.name]
         cells += [node.zone or "–"] if zones else []
         cells += [
-            show.text((state, STATE_STYLES[node.state]), transition),
+            show.text((state, show.STATE_STYLES[node.state]), transition),
             f"{100 * node.primary:.1f} %",
             f"{100 * node.replica:.1f} %",
             f"{100 * node.balance:.0f} %" if node.balance is not None else "–",

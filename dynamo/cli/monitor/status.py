@@ -17,7 +17,6 @@ from dynamo.admin.status import status_json
 from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
-    STATE_STYLES,
     Survey,
     ask_those,
     describe_versions,
@@ -171,7 +170,7 @@ def _member_row(
     return (
         name,
         str(survey.ring.nodes[name]),
-        show.text((shown, STATE_STYLES[state]), *_transition(membership, name)),
+        show.text((shown, show.STATE_STYLES[state]), *_transition(membership, name)),
         duration_text(reply["up_ms"] / 1000) if reply and "up_ms" in reply else "–",
         _keys(reply) if reply else "–",
         *(f"{100 * share:.1f} %" for share in shares),
@@ -194,7 +193,7 @@ def _unjoined_row(member: reports.Member) -> tuple[Any, ...]:
     """Return the table row of a node that has not joined the ring."""
     state = member["state"]
     shown = show.text(
-        (state.upper() if state == "down" else state, STATE_STYLES.get(state, "")),
+        (state.upper() if state == "down" else state, show.STATE_STYLES.get(state, "")),
         (", not joined", "dim"),
     )
     return (member["node"], member["address"], shown, *("–" for _ in range(5)))
@@ -267,7 +266,7 @@ def _hint_rows(survey: Survey, replies: dict[str, reports.Hints]) -> Any:
             yield (
                 name,
                 hint["home"],
-                show.text((state.upper() if state == "down" else state, STATE_STYLES[state])),
+                show.text((state.upper() if state == "down" else state, show.STATE_STYLES[state])),
                 f"{hint['count']:,}",
                 size_text(hint["bytes"]),
                 duration_text(time.time() - since / 1000) if since else "–",

@@ -13,7 +13,7 @@ from dynamo.admin.buckets import properties_json
 from dynamo.admin.explain import decoded, inspect, next_step, notes, role
 from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import key_placement
-from dynamo.admin.survey import STATE_STYLES, survey
+from dynamo.admin.survey import survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
 from dynamo.cli.monitor.ring import full_key
@@ -167,7 +167,7 @@ def _node_table(view: KeyView) -> Any:
             (
                 version.name,
                 role(version),
-                show.text((state, STATE_STYLES[version.state])),
+                show.text((state, show.STATE_STYLES[version.state])),
                 _holds(view, version),
                 version.digest[:8] or "–",
                 _clock(view, version),
