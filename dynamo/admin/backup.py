@@ -7,7 +7,7 @@ from pathlib import Path
 from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.core.base import reports
 
 # The default timeout per node.
@@ -22,8 +22,8 @@ def back_up_nodes(
     progress: ProgressCallback,
 ) -> tuple[list[reports.Backup], dict[str, str]]:
     """Back up one node, or all in turn. Return the backups, and the error of each other node."""
-    ring_survey = survey(connection)
-    members = ring_survey.ring.nodes
+    survey = collect_survey(connection)
+    members = survey.ring.nodes
     if node is not None:
         check_member(members, node)
     names = list(members) if node is None else [node]
@@ -32,7 +32,7 @@ def back_up_nodes(
     progress(ProgressReport("nodes", 0, len(names)))
     for done, name in enumerate(names, 1):
         error = "no response"
-        if name in ring_survey.answers:
+        if name in survey.answers:
             backup, error = connection.transport.backup(members[name], str(directory), timeout)
             backups += [backup] if backup else []
         if error:

@@ -8,11 +8,11 @@ from typing import Self
 from dynamo.admin.buckets import BucketInfo, bucket_info, list_buckets
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.report import HealthReport, await_health, health_report
-from dynamo.admin.membership import membership
+from dynamo.admin.membership import fetch_membership
 from dynamo.admin.operations import RingOperations
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.status import RingStatus, ring_status
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.client.options import DEFAULT_URL, Seconds, as_seconds, seconds_ms
 
 
@@ -48,8 +48,8 @@ class AdminClient(RingOperations):
     def status(self) -> RingStatus:
         """Return the ring's settings and the state of every member, up or down."""
         with self._connection.suggestions():
-            replies = survey(self._connection)
-            return ring_status(replies, membership(self._connection, replies))
+            survey = collect_survey(self._connection)
+            return ring_status(survey, fetch_membership(self._connection, survey))
 
     def health(
         self, wait: Seconds | None = None, *, progress: ProgressCallback | None = None

@@ -9,7 +9,7 @@ from dynamo.admin.changes import ContactNode, check_member, send_change
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
-from dynamo.admin.survey import Survey, survey
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import reports
 
@@ -18,14 +18,14 @@ DRAIN_S, POLL_S = 60.0, 0.1
 
 def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, int]:
     """Return a member and its number of pending hints. Raises Refused if it does not respond."""
-    ring_survey = survey(connection)
-    check_member(ring_survey.ring.nodes, name)
-    if name not in ring_survey.answers:
+    survey = collect_survey(connection)
+    check_member(survey.ring.nodes, name)
+    if name not in survey.answers:
         raise Refused(
             f"{name} is not responding, so it cannot be drained", then=suggest.command("status")
         )
-    hints = sum(ring_survey.answers[name]["hints"].values())
-    return ContactNode(name, ring_survey.ring.nodes[name]), hints
+    hints = sum(survey.answers[name]["hints"].values())
+    return ContactNode(name, survey.ring.nodes[name]), hints
 
 
 def set_draining(connection: AdminConnection, node: ContactNode, draining: bool) -> None:
@@ -65,18 +65,18 @@ def await_hint_delivery(
     return {target: count for target, count in status["hints"].items() if count}
 
 
-def check_safe_to_stop(ring_survey: Survey, name: str) -> None:
+def check_safe_to_stop(survey: Survey, name: str) -> None:
     """Raise Refused if a partition would fall below W live replicas without `name`."""
-    before = set(ring_survey.partitions_below(ring_survey.w))
+    before = set(survey.partitions_below(survey.w))
     affected = [
         partition
-        for partition in ring_survey.partitions_below(ring_survey.w, without=[name])
+        for partition in survey.partitions_below(survey.w, without=[name])
         if partition not in before
     ]
     if not affected:
         return
-    part = 100 * len(affected) / len(ring_survey.ring.owners)
-    away = [other for other in ring_survey.away if other != name]
+    part = 100 * len(affected) / len(survey.ring.owners)
+    away = [other for other in survey.away if other != name]
     because = (
         f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
         if away
@@ -84,7 +84,7 @@ def check_safe_to_stop(ring_survey: Survey, name: str) -> None:
     )
     raise Refused(
         f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
-        f"W={ring_survey.w} live replicas{because}",
+        f"W={survey.w} live replicas{because}",
         hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
         "with --force",
     )

@@ -156,7 +156,7 @@ class Membership:
         return reasons
 
 
-def membership(connection: AdminConnection, survey: Survey) -> Membership:
+def fetch_membership(connection: AdminConnection, survey: Survey) -> Membership:
     """Fetch membership from all responding nodes, and ownership and tasks from the first."""
     nodes = {name: survey.ring.nodes[name] for name in survey.answers}
     views = (

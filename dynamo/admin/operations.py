@@ -14,7 +14,7 @@ from dynamo.admin.drain import DRAIN_S, await_hint_delivery, drain_target, set_d
 from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.repair import REPAIR_S, run_repair, select_partitions
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.admin.tasks import (
     await_task,
     check_done,
@@ -254,7 +254,7 @@ class RingOperations:
         seconds, report = _seconds("timeout", timeout), _callback(progress)
         connection = self._connection
         with connection.suggestions():
-            before = survey(connection)
+            before = collect_survey(connection)
             selected = select_partitions(before, None, node)
             outcome = run_repair(
                 connection, before, selected, scrub=scrub, timeout=seconds, progress=report

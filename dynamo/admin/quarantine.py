@@ -28,18 +28,18 @@ class KeyHolder(NamedTuple):
     is_duplicate: bool = False
 
 
-def find_holders(connection: AdminConnection, ring_survey: Survey) -> list[KeyHolder]:
+def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]:
     """Find the processes that hold quarantined keys, including those named in the URL."""
     holders = {
         address: KeyHolder(name, _parse_address(address))
-        for name, (_, address) in ring_survey.set_aside.items()
+        for name, (_, address) in survey.set_aside.items()
     }
     seeds = connection.seeds()
     statuses = connection.transport.status(seeds, reports.STATUS, connection.query_timeout)
     for address, status in statuses.items():
         if status.get("set_aside") and not status.get("duplicate_of"):
             holders.setdefault(address, KeyHolder(status["node"], seeds[address]))
-    for address, status in ring_survey.others.items():
+    for address, status in survey.others.items():
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
     return list(holders.values())

@@ -11,7 +11,7 @@ from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
-from dynamo.admin.survey import Survey, ask_those, gone_keys, survey
+from dynamo.admin.survey import Survey, ask_those, collect_survey, gone_keys
 from dynamo.core.base import reports
 
 REPAIR_S = 600.0  # the default timeout of the scrub, and of the sync
@@ -39,13 +39,11 @@ class RepairOutcome(NamedTuple):
         return not (self.differing or self.not_compared or self.corrupt_keys or self.losses)
 
 
-def select_partitions(
-    ring_survey: Survey, partition_ids: range | None, node: str | None
-) -> list[int]:
+def select_partitions(survey: Survey, partition_ids: range | None, node: str | None) -> list[int]:
     """Return the partitions in a range that `node` replicates. None stands for any."""
-    owners = ring_survey.ring.owners
+    owners = survey.ring.owners
     if node is not None:
-        check_member(ring_survey.ring.nodes, node)
+        check_member(survey.ring.nodes, node)
     if partition_ids is not None and partition_ids[-1] >= len(owners):
         raise Refused(
             f"there is no partition {partition_ids[-1]}: "
@@ -60,14 +58,14 @@ def select_partitions(
 
 def send_repair_command(
     connection: AdminConnection,
-    ring_survey: Survey,
+    survey: Survey,
     command: dict[str, Any],
     names: Iterable[str] | None = None,
 ) -> list[str]:
     """Send a repair command to `names`, or all responding nodes; return those that confirm."""
     confirmed = []
-    for name in ring_survey.answers if names is None else names:
-        address = ring_survey.ring.nodes[name]
+    for name in survey.answers if names is None else names:
+        address = survey.ring.nodes[name]
         response = connection.transport.change(address, "repair", command, connection.query_timeout)
         if response is not None and response[0]:
             confirmed.append(name)
@@ -80,9 +78,9 @@ def corrupt_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
     return sorted(keys)
 
 
-def permanent_losses(ring_survey: Survey) -> dict[str, reports.Loss]:
+def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
     """Return the keys that each node's disk has lost and that no other node has."""
-    losses = {name: gone_keys(status) for name, status in ring_survey.answers.items()}
+    losses = {name: gone_keys(status) for name, status in survey.answers.items()}
     return {name: loss for name, loss in losses.items() if loss is not None}
 
 
@@ -90,20 +88,18 @@ def permanent_losses(ring_survey: Survey) -> dict[str, reports.Loss]:
 
 
 def differing_partitions(
-    connection: AdminConnection, ring_survey: Survey, partition_ids: list[int]
+    connection: AdminConnection, survey: Survey, partition_ids: list[int]
 ) -> list[int]:
     """Return the partitions whose replicas differ in two successive comparisons."""
-    differing = _unequal(_merkle_roots(connection, ring_survey, partition_ids))
+    differing = _unequal(_merkle_roots(connection, survey, partition_ids))
     if differing:
         time.sleep(CONFIRM_S)
-        differing = _unequal(_merkle_roots(connection, ring_survey, differing))
+        differing = _unequal(_merkle_roots(connection, survey, differing))
     return differing
 
 
-def _merkle_roots(
-    connection: AdminConnection, ring_survey: Survey, partition_ids: list[int]
-) -> Roots:
-    replies = ask_those(connection, ring_survey, reports.ROOTS)
+def _merkle_roots(connection: AdminConnection, survey: Survey, partition_ids: list[int]) -> Roots:
+    replies = ask_those(connection, survey, reports.ROOTS)
 
     def root(name: str, partition: int) -> str | None:
         reply = replies.get(name)
@@ -112,7 +108,7 @@ def _merkle_roots(
         return str(reply["roots"].get(str(partition), EMPTY_ROOT))
 
     return {
-        partition: [root(name, partition) for name in ring_survey.ring.owners[partition]]
+        partition: [root(name, partition) for name in survey.ring.owners[partition]]
         for partition in partition_ids
     }
 
@@ -123,8 +119,8 @@ def _unequal(roots: Roots) -> list[int]:
     ]
 
 
-def _has_unresponsive_replica(ring_survey: Survey, partition: int) -> bool:
-    return any(name not in ring_survey.answers for name in ring_survey.ring.owners[partition])
+def _has_unresponsive_replica(survey: Survey, partition: int) -> bool:
+    return any(name not in survey.answers for name in survey.ring.owners[partition])
 
 
 # --- repairing ------------------------------------------------------------------------------------
@@ -132,7 +128,7 @@ def _has_unresponsive_replica(ring_survey: Survey, partition: int) -> bool:
 
 def run_repair(
     connection: AdminConnection,
-    ring_survey: Survey,
+    survey: Survey,
     partition_ids: list[int],
     *,
     bucket: str | None = None,
@@ -143,18 +139,18 @@ def run_repair(
     """Start anti-entropy, and wait for the partitions to sync, or else for one bucket."""
     began = time.monotonic()
     if scrub:  # first, so that anti-entropy repairs what it finds
-        _scrub(connection, ring_survey, timeout, progress)
-    ask_those(connection, ring_survey, reports.EXCHANGE)
+        _scrub(connection, survey, timeout, progress)
+    ask_those(connection, survey, reports.EXCHANGE)
     unsynced: list[int] = []
     if bucket is not None:
         connection.client(timeout=None).wait_converged(timeout, bucket=bucket)
     else:
-        unsynced = _await_sync(connection, ring_survey, partition_ids, timeout, progress)
+        unsynced = _await_sync(connection, survey, partition_ids, timeout, progress)
     after = _await_ready(connection)
     return RepairOutcome(
-        differing=[x for x in unsynced if not _has_unresponsive_replica(ring_survey, x)],
-        not_compared=[x for x in unsynced if _has_unresponsive_replica(ring_survey, x)],
-        rows_transferred=max(0, _rows_transferred(after) - _rows_transferred(ring_survey)),
+        differing=[x for x in unsynced if not _has_unresponsive_replica(survey, x)],
+        not_compared=[x for x in unsynced if _has_unresponsive_replica(survey, x)],
+        rows_transferred=max(0, _rows_transferred(after) - _rows_transferred(survey)),
         corrupt_keys=corrupt_keys(ask_those(connection, after, reports.REPAIR)),
         losses=permanent_losses(after),
         unresponsive=after.silent,
@@ -163,22 +159,22 @@ def run_repair(
 
 
 def _scrub(
-    connection: AdminConnection, ring_survey: Survey, timeout: float, progress: ProgressCallback
+    connection: AdminConnection, survey: Survey, timeout: float, progress: ProgressCallback
 ) -> None:
     """Have every node read all its rows, and wait for that."""
-    statuses = ring_survey.answers.values()
+    statuses = survey.answers.values()
     step = f"rows read, of about {sum(status['keys'] for status in statuses):,}"
     before = sum(status["stats"].get("rows_scrubbed", 0) for status in statuses)
     done = 0
 
     def is_finished() -> bool:
         nonlocal done
-        scrubs = [x["scrub"] for x in ask_those(connection, ring_survey, reports.REPAIR).values()]
+        scrubs = [x["scrub"] for x in ask_those(connection, survey, reports.REPAIR).values()]
         done = max(done, sum(scrub["read"] for scrub in scrubs) - before)
         progress(ProgressReport(step, done, None))
         return not any(scrub["hurried"] for scrub in scrubs)
 
-    send_repair_command(connection, ring_survey, {"do": "read"})
+    send_repair_command(connection, survey, {"do": "read"})
     if not wait_until(is_finished, timeout, POLL_S):
         raise Unfinished(
             "the scrub did not finish in time and continues in the background",
@@ -188,7 +184,7 @@ def _scrub(
 
 def _await_sync(
     connection: AdminConnection,
-    ring_survey: Survey,
+    survey: Survey,
     partition_ids: list[int],
     timeout: float,
     progress: ProgressCallback,
@@ -201,10 +197,10 @@ def _await_sync(
         nonlocal unsynced, triggered_at
         if time.monotonic() - triggered_at >= RETRIGGER_S:
             triggered_at = time.monotonic()
-            ask_those(connection, ring_survey, reports.EXCHANGE)
-        unsynced = _unequal(_merkle_roots(connection, ring_survey, unsynced))
+            ask_those(connection, survey, reports.EXCHANGE)
+        unsynced = _unequal(_merkle_roots(connection, survey, unsynced))
         progress(ProgressReport("partitions", total - len(unsynced), total))
-        return all(_has_unresponsive_replica(ring_survey, partition) for partition in unsynced)
+        return all(_has_unresponsive_replica(survey, partition) for partition in unsynced)
 
     wait_until(is_finished, timeout, POLL_S)
     return unsynced
@@ -214,13 +210,13 @@ def _await_ready(connection: AdminConnection) -> Survey:
     """Survey the nodes once they have synced. Data still missing then has no replica."""
 
     def survey_if_ready() -> Survey | None:
-        latest = survey(connection)
+        latest = collect_survey(connection)
         return latest if all(status["ready"] for status in latest.answers.values()) else None
 
-    return wait_until(survey_if_ready, READY_S, POLL_S) or survey(connection)
+    return wait_until(survey_if_ready, READY_S, POLL_S) or collect_survey(connection)
 
 
-def _rows_transferred(ring_survey: Survey) -> int:
+def _rows_transferred(survey: Survey) -> int:
     """Count the rows transferred by anti-entropy since the nodes started."""
-    stats = [status["stats"] for status in ring_survey.answers.values()]
+    stats = [status["stats"] for status in survey.answers.values()]
     return sum(x.get("exchange_pulled", 0) + x.get("exchange_pushed", 0) for x in stats)

@@ -263,29 +263,27 @@ class Survey(NamedTuple):
         return {name: (first[name] / total, any_[name] / total) for name in self.ring.nodes}
 
 
-def survey(connection: AdminConnection) -> Survey:
+def collect_survey(connection: AdminConnection) -> Survey:
     """Ask all members for their status."""
     ring = connection.ring()
     ring = ring._replace(
         nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
     )
     first = min(FIRST_ROUND_S, connection.query_timeout)
-    ring_survey = _with_replies(connection, Survey(ring, {}), ring.nodes, first)
+    survey = _with_replies(connection, Survey(ring, {}), ring.nodes, first)
     late = {
         name: ring.nodes[name]
-        for name in ring_survey.silent
-        if not ring_survey.answers or ring_survey.state(name) != "down"
+        for name in survey.silent
+        if not survey.answers or survey.state(name) != "down"
     }
     if late and connection.query_timeout > first:
-        ring_survey = _with_replies(connection, ring_survey, late, connection.query_timeout - first)
+        survey = _with_replies(connection, survey, late, connection.query_timeout - first)
     # In order of name, regardless of which node responded first.
-    ordered = {
-        name: ring_survey.answers[name] for name in ring.nodes if name in ring_survey.answers
-    }
-    for name in ring_survey.locked_out:
+    ordered = {name: survey.answers[name] for name in ring.nodes if name in survey.answers}
+    for name in survey.locked_out:
         if name in ordered:  # it considers all nodes down, which is not a network partition
             ordered[name]["peers"] = {}
-    return _separate_duplicates(connection, ring_survey._replace(answers=ordered))
+    return _separate_duplicates(connection, survey._replace(answers=ordered))
 
 
 def _with_replies(

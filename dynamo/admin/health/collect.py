@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.findings import Facts
-from dynamo.admin.membership import membership
-from dynamo.admin.survey import Survey, ask_those, survey
+from dynamo.admin.membership import fetch_membership
+from dynamo.admin.survey import Survey, ask_those, collect_survey
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import reports
 
@@ -18,17 +18,17 @@ SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 def collect_basic(connection: AdminConnection) -> Facts:
     """Collect the replies that `status` and `health` need."""
-    ring_survey = survey(connection)
-    if silent := {name: ring_survey.ring.nodes[name] for name in ring_survey.silent}:
-        ring_survey = ring_survey._replace(
+    survey = collect_survey(connection)
+    if silent := {name: survey.ring.nodes[name] for name in survey.silent}:
+        survey = survey._replace(
             probes=connection.transport.knock(
                 silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
             )
         )
-    facts = Facts(ring_survey, membership(connection, ring_survey))
-    if any(reply.get("corrupt") for reply in ring_survey.answers.values()):
+    facts = Facts(survey, fetch_membership(connection, survey))
+    if any(reply.get("corrupt") for reply in survey.answers.values()):
         # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=query_supported(connection, ring_survey, reports.REPAIR))
+        return facts._replace(repair=query_supported(connection, survey, reports.REPAIR))
     return facts
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.admin.survey import Survey, survey
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text, plural
@@ -12,13 +12,13 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     """Print the node's state, ownership, hints and remaining replicas; silent with --json."""
     if shell.json:
         return
-    ring_survey = survey(shell.connection)
-    if node not in ring_survey.ring.nodes:
+    survey = collect_survey(shell.connection)
+    if node not in survey.ring.nodes:
         return  # it owns no partitions, so no data can be lost
-    state = ring_survey.state(node)
-    silent_s = ring_survey.silent_s(node)
+    state = survey.state(node)
+    silent_s = survey.silent_s(node)
     since = f" {duration_text(silent_s)}" if state != "up" and silent_s is not None else ""
-    primary, replica = ring_survey.shares()[node]
+    primary, replica = survey.shares()[node]
     shell.print(
         show.text(
             (node, "bold"),
@@ -27,8 +27,8 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
             f"   primary for {100 * primary:.1f} % of the keys, replica for {100 * replica:.1f} %",
         )
     )
-    shell.print(show.text(f"  {_remaining_replicas(ring_survey, node)}"))
-    if waiting := ring_survey.hints_for().get(node):
+    shell.print(show.text(f"  {_remaining_replicas(survey, node)}"))
+    if waiting := survey.hints_for().get(node):
         shell.print(
             f"  {plural(waiting, 'hint')} pending for it will go to the new replicas instead."
         )
@@ -39,16 +39,16 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     shell.print()
 
 
-def _remaining_replicas(ring_survey: Survey, node: str) -> str:
+def _remaining_replicas(survey: Survey, node: str) -> str:
     """Describe how many live replicas of the node's partitions remain."""
-    up = [name for name in ring_survey.states() if name not in ring_survey.away and name != node]
-    held = [owners for owners in ring_survey.ring.owners if node in owners]
+    up = [name for name in survey.states() if name not in survey.away and name != node]
+    held = [owners for owners in survey.ring.owners if node in owners]
     if not held:
         return "It owns no partitions."
     left = [sum(name in up for name in owners) for owners in held]
     bare = left.count(0)
     if bare:
-        part = 100 * bare / len(ring_survey.ring.owners)
+        part = 100 * bare / len(survey.ring.owners)
         return f"{part:.1f} % of the keys have no other live replica."
     least = min(left)
     return f"Each of its partitions has at least {plural(least, 'other live replica')}."

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dynamo.admin import suggest
-from dynamo.admin.membership import Membership, membership
-from dynamo.admin.survey import Survey, ask_those, survey
+from dynamo.admin.membership import Membership, fetch_membership
+from dynamo.admin.survey import Survey, ask_those, collect_survey
 from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -39,14 +39,12 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 )
 def transfers(shell: Shell) -> None:
     """Show partition transfers, their progress, and what blocks them."""
-    ring_survey = survey(shell.connection)
-    replies = ask_those(shell.connection, ring_survey, reports.TRANSFERS)
-    known = membership(shell.connection, ring_survey)
+    survey = collect_survey(shell.connection)
+    replies = ask_those(shell.connection, survey, reports.TRANSFERS)
+    membership = fetch_membership(shell.connection, survey)
     if shell.json:
-        left = len(known.moving)
-        shell.emit(
-            {"arcs_left": left, "nodes": list(replies.values()), "silent": ring_survey.silent}
-        )
+        left = len(membership.moving)
+        shell.emit({"arcs_left": left, "nodes": list(replies.values()), "silent": survey.silent})
         return
     rows = list(transfer_rows(replies))
     if rows:
@@ -59,9 +57,9 @@ def transfers(shell: Shell) -> None:
             shell.print(show.notes(waits))
         for line in _rates(replies):
             shell.print(line)
-    shell.print(show.text(_transfer_summary(ring_survey, known, bool(rows))))
-    if known.running:
-        shell.say(f"\nNext: {suggest.command('tasks', known.running[0]['task'], wait=True)}")
+    shell.print(show.text(_transfer_summary(survey, membership, bool(rows))))
+    if membership.running:
+        shell.say(f"\nNext: {suggest.command('tasks', membership.running[0]['task'], wait=True)}")
 
 
 def _blockers(replies: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
@@ -95,14 +93,14 @@ def _rates(replies: dict[str, reports.Transfers]) -> Iterator[str]:
         yield f"{escaped(name)} is receiving {size_text(int(rate))}/s{of}."
 
 
-def _transfer_summary(ring_survey: Survey, known: Membership, some: bool) -> str:
-    text = known.change_text()
+def _transfer_summary(survey: Survey, membership: Membership, some: bool) -> str:
+    text = membership.change_text()
     if text:
         text = f"{text}."
     elif not some:
         text = "No transfers: every partition is on its target replicas."
-    if ring_survey.silent:
-        text += f" No response from {join_words(ring_survey.silent)}."
+    if survey.silent:
+        text += f" No response from {join_words(survey.silent)}."
     return text
 
 
@@ -120,30 +118,30 @@ def gossip(shell: Shell) -> None:
 
     VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
-    ring_survey = survey(shell.connection)
-    replies = ask_those(shell.connection, ring_survey, reports.GOSSIP)
-    known = membership(shell.connection, ring_survey)
+    survey = collect_survey(shell.connection)
+    replies = ask_those(shell.connection, survey, reports.GOSSIP)
+    membership = fetch_membership(shell.connection, survey)
     if shell.json:
-        views = known.sides(exact=True)
-        shell.emit({"views": views, "nodes": list(replies.values()), "silent": ring_survey.silent})
+        views = membership.sides(exact=True)
+        shell.emit({"views": views, "nodes": list(replies.values()), "silent": survey.silent})
         return
-    sides = known.sides(exact=True)
-    rows = list(_gossip_rows(ring_survey, replies, sides))
+    sides = membership.sides(exact=True)
+    rows = list(_gossip_rows(survey, replies, sides))
     columns = ("NODE", "STATE", "VIEW", ">ROUNDS", ">ACCEPTED", ">REFUSED", "LAST EXCHANGES")
     shell.print(show.table(columns, rows, spare=("ACCEPTED",)))
     shell.print()
-    shell.print(show.text(*_gossip_summary(ring_survey, replies, sides)))
+    shell.print(show.text(*_gossip_summary(survey, replies, sides)))
     if len(sides) > 1:
         again, status = suggest.command("gossip"), suggest.command("status")
         shell.say(f"\nNext: {again} again in a second or two, or {status}")
 
 
 def _gossip_rows(
-    ring_survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
+    survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> Iterator[tuple[Any, ...]]:
     largest = sides[0] if sides else []
-    for name in ring_survey.ring.nodes:
-        state = ring_survey.state(name)
+    for name in survey.ring.nodes:
+        state = survey.state(name)
         shown = show.text((state.upper() if state == "down" else state, show.STATE_STYLES[state]))
         reply = replies.get(name)
         if not reply or "hash" not in reply:
@@ -175,7 +173,7 @@ def _exchanges(peers: dict[str, reports.GossipPeer]) -> Any:
 
 
 def _gossip_summary(
-    ring_survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
+    survey: Survey, replies: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> list[str | tuple[str, str]]:
     count = sum(map(len, sides))
     if len(sides) > 1:
@@ -194,6 +192,6 @@ def _gossip_summary(
         text += (
             f" Refused since startup: {plural(refused, 'item')}, malformed or from another ring."
         )
-    if ring_survey.silent:
-        text += f" No response from {join_words(ring_survey.silent)}."
+    if survey.silent:
+        text += f" No response from {join_words(survey.silent)}."
     return [("CONVERGED", "bold green"), text]

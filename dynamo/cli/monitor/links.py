@@ -16,7 +16,7 @@ from dynamo.admin.health.node_checks import describe_unavailable
 from dynamo.admin.health.node_checks import links as cuts
 from dynamo.admin.links import link_summary
 from dynamo.admin.membership import Membership
-from dynamo.admin.survey import Survey, survey
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
 
@@ -56,21 +56,21 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     both nodes, so compare it with the others: a slow column indicates a slow node, and a slow pair
     a slow link. `dynamo doctor` reports both and suggests fixes.
     """
-    ring_survey = survey(shell.connection)
+    survey = collect_survey(shell.connection)
     for name in nodes:
-        check_member(ring_survey.ring.nodes, name)
-    facts = Facts(ring_survey, Membership({}, None, []))
+        check_member(survey.ring.nodes, name)
+    facts = Facts(survey, Membership({}, None, []))
     findings = [*cuts(facts), *speed(facts)]
     if shell.json:
-        shell.emit(_as_json(ring_survey, findings))
+        shell.emit(_as_json(survey, findings))
         return
-    names = [name for name in ring_survey.ring.nodes if name in nodes or not nodes]
-    if len(names) == 1 < len(ring_survey.ring.nodes):
-        _print_one(shell, ring_survey, names[0])
+    names = [name for name in survey.ring.nodes if name in nodes or not nodes]
+    if len(names) == 1 < len(survey.ring.nodes):
+        _print_one(shell, survey, names[0])
     elif len(names) > NODES_MAX and not nodes:
-        _print_outliers(shell, ring_survey, names)
+        _print_outliers(shell, survey, names)
     else:
-        _print_matrix(shell, ring_survey, names)
+        _print_matrix(shell, survey, names)
     if findings:
         shell.print()
         shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in findings))

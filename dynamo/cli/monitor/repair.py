@@ -21,8 +21,8 @@ from dynamo.admin.survey import (
     ACCEPT,
     Survey,
     ask_those,
+    collect_survey,
     keys_lost,
-    survey,
 )
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, Shell, command
@@ -133,23 +133,19 @@ def repair(
         "--dry-run": dry_run,
     }
     _reject_unused_options(verb, options)
-    ring_survey = survey(shell.connection)
+    survey = collect_survey(shell.connection)
     if verb == "status":
-        return _status(shell, ring_survey)
-    selected = select_partitions(ring_survey, partition_ids, node)
+        return _status(shell, survey)
+    selected = select_partitions(survey, partition_ids, node)
     if dry_run:
-        return _dry_run(shell, ring_survey, selected)
+        return _dry_run(shell, survey, selected)
     if rate is not None:
         send_repair_command(
-            shell.connection, ring_survey, {"do": "rate", "bytes_per_s": round(rate * MIB)}
+            shell.connection, survey, {"do": "rate", "bytes_per_s": round(rate * MIB)}
         )
     if verb:
-        return (
-            _accept(shell, ring_survey)
-            if verb == "accept"
-            else _pause_or_resume(shell, ring_survey, verb)
-        )
-    return _repair(shell, ring_survey, selected, bucket, read)
+        return _accept(shell, survey) if verb == "accept" else _pause_or_resume(shell, survey, verb)
+    return _repair(shell, survey, selected, bucket, read)
 
 
 def _reject_unused_options(verb: str | None, options: dict[str, Any]) -> None:
@@ -168,12 +164,10 @@ def _reject_unused_options(verb: str | None, options: dict[str, Any]) -> None:
 # --- comparing ------------------------------------------------------------------------------------
 
 
-def _dry_run(shell: Shell, ring_survey: Survey, partition_ids: list[int]) -> int:
-    differing = differing_partitions(shell.connection, ring_survey, partition_ids)
+def _dry_run(shell: Shell, survey: Survey, partition_ids: list[int]) -> int:
+    differing = differing_partitions(shell.connection, survey, partition_ids)
     if shell.json:
-        shell.emit(
-            {"arcs": len(partition_ids), "differing": differing, "silent": ring_survey.silent}
-        )
+        shell.emit({"arcs": len(partition_ids), "differing": differing, "silent": survey.silent})
     elif differing:
         shell.print(
             show.text(
@@ -181,7 +175,7 @@ def _dry_run(shell: Shell, ring_survey: Survey, partition_ids: list[int]) -> int
                     f"{plural(len(differing), 'partition differs', 'partitions differ')}",
                     "bold yellow",
                 ),
-                f" out of {len(partition_ids):,}: {_partitions_text(ring_survey, differing)}.",
+                f" out of {len(partition_ids):,}: {_partitions_text(survey, differing)}.",
             )
         )
         shell.say(f"\nNext: {suggest.command('repair')}")
@@ -190,9 +184,9 @@ def _dry_run(shell: Shell, ring_survey: Survey, partition_ids: list[int]) -> int
     return exits.UNHEALTHY if differing else exits.OK
 
 
-def _partitions_text(ring_survey: Survey, partition_ids: list[int]) -> str:
+def _partitions_text(survey: Survey, partition_ids: list[int]) -> str:
     named = [
-        f"{partition} ({', '.join(ring_survey.ring.owners[partition])})"
+        f"{partition} ({', '.join(survey.ring.owners[partition])})"
         for partition in partition_ids[:SHOWN_MAX]
     ]
     more = len(partition_ids) - SHOWN_MAX
@@ -200,12 +194,12 @@ def _partitions_text(ring_survey: Survey, partition_ids: list[int]) -> str:
 
 
 def _repair(
-    shell: Shell, ring_survey: Survey, partition_ids: list[int], bucket: str | None, read: bool
+    shell: Shell, survey: Survey, partition_ids: list[int], bucket: str | None, read: bool
 ) -> int:
     with shell.progress_callback() as progress:
         outcome = run_repair(
             shell.connection,
-            ring_survey,
+            survey,
             partition_ids,
             bucket=bucket,
             scrub=read,
@@ -226,14 +220,14 @@ def _repair(
             }
         )
     else:
-        _print_outcome(shell, ring_survey, len(partition_ids), outcome, bucket)
+        _print_outcome(shell, survey, len(partition_ids), outcome, bucket)
         _print_corrupt(shell, outcome.corrupt_keys)
         _print_losses(shell, outcome.losses)
     return exits.OK if outcome.ok else exits.UNHEALTHY
 
 
 def _print_outcome(
-    shell: Shell, ring_survey: Survey, partitions: int, outcome: RepairOutcome, bucket: str | None
+    shell: Shell, survey: Survey, partitions: int, outcome: RepairOutcome, bucket: str | None
 ) -> None:
     equal = partitions - len(outcome.differing) - len(outcome.not_compared)
     what = plural(equal, "partition is", "partitions are")
@@ -245,13 +239,11 @@ def _print_outcome(
     )
     if differing := outcome.differing:
         shell.print(
-            show.text(
-                ("DIFFERENT", "bold yellow"), f": {_partitions_text(ring_survey, differing)}."
-            )
+            show.text(("DIFFERENT", "bold yellow"), f": {_partitions_text(survey, differing)}.")
         )
     if unknown := outcome.not_compared:
         subject = plural(len(unknown), "partition has a replica", "partitions have a replica")
-        why = f": {subject} that is not responding ({join_words(ring_survey.silent)})."
+        why = f": {subject} that is not responding ({join_words(survey.silent)})."
         shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
 
 
@@ -286,10 +278,10 @@ def _print_losses(shell: Shell, gone: dict[str, reports.Loss]) -> None:
         shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(ACCEPT)}."))
 
 
-def _accept(shell: Shell, ring_survey: Survey) -> int:
+def _accept(shell: Shell, survey: Survey) -> int:
     """Acknowledge permanent data loss, which clears its finding."""
-    gone = permanent_losses(ring_survey)
-    done = send_repair_command(shell.connection, ring_survey, {"do": "accept"}, gone)
+    gone = permanent_losses(survey)
+    done = send_repair_command(shell.connection, survey, {"do": "accept"}, gone)
     missing = [name for name in gone if name not in done]
     if shell.json:
         shell.emit({"accepted": {name: gone[name] for name in done}, "missing": missing})
@@ -303,10 +295,10 @@ def _accept(shell: Shell, ring_survey: Survey) -> int:
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _pause_or_resume(shell: Shell, ring_survey: Survey, verb: str) -> int:
+def _pause_or_resume(shell: Shell, survey: Survey, verb: str) -> int:
     """Pause or resume background repair on all nodes."""
-    done = send_repair_command(shell.connection, ring_survey, {"do": verb})
-    missing = [name for name in ring_survey.ring.nodes if name not in done]
+    done = send_repair_command(shell.connection, survey, {"do": verb})
+    missing = [name for name in survey.ring.nodes if name not in done]
     if shell.json:
         shell.emit({"nodes": done, "missing": missing, "paused": verb == "pause"})
     else:
@@ -319,20 +311,20 @@ def _pause_or_resume(shell: Shell, ring_survey: Survey, verb: str) -> int:
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _status(shell: Shell, ring_survey: Survey) -> int:
-    replies = ask_those(shell.connection, ring_survey, reports.REPAIR)
-    lost, gone = corrupt_keys(replies), permanent_losses(ring_survey)
+def _status(shell: Shell, survey: Survey) -> int:
+    replies = ask_those(shell.connection, survey, reports.REPAIR)
+    lost, gone = corrupt_keys(replies), permanent_losses(survey)
     if shell.json:
         shell.emit(
             {
                 "nodes": list(replies.values()),
-                "silent": ring_survey.silent,
+                "silent": survey.silent,
                 "lost": [_key_json(full) for full in lost],
                 "gone": gone,
             }
         )
         return exits.UNHEALTHY if lost or gone else exits.OK
-    rows = [_row(name, replies.get(name), ring_survey) for name in ring_survey.ring.nodes]
+    rows = [_row(name, replies.get(name), survey) for name in survey.ring.nodes]
     shell.print(show.table(COLUMNS, rows, spare=("BYTES", "PUSHED", "PULLED", "LAST PASS")))
     shell.print()
     if not lost and not gone:
@@ -342,10 +334,10 @@ def _status(shell: Shell, ring_survey: Survey) -> int:
     return exits.UNHEALTHY if lost or gone else exits.OK
 
 
-def _row(name: str, report: reports.Repair | None, ring_survey: Survey) -> tuple[Any, ...]:
+def _row(name: str, report: reports.Repair | None, survey: Survey) -> tuple[Any, ...]:
     if report is None:
         return (name, show.text(("no response", "red")), *("–" for _ in COLUMNS[2:]))
-    scrub, keys = report["scrub"], ring_survey.answers[name]["keys"]
+    scrub, keys = report["scrub"], survey.answers[name]["keys"]
     state = "paused" if report["paused"] else "scrubbing" if scrub["hurried"] else "on"
     share = f" ({min(100, 100 * scrub['rows'] // keys)} %)" if keys else ""
     return (

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from dynamo.admin.membership import Membership, membership
+from dynamo.admin.membership import Membership, fetch_membership
 from dynamo.admin.placement import encode_key, key_placement
-from dynamo.admin.survey import Survey, survey
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
@@ -49,21 +49,21 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
         key = 0  # all keys of a group have the same replicas
     if key is not None and svg is not None:
         raise click.UsageError("--svg cannot be used with --key")
-    ring_survey = survey(shell.connection)
+    survey = collect_survey(shell.connection)
     if key is not None:
-        _show_key(shell, ring_survey, key_placement(ring_survey.ring, full_key(shell, key, bucket)))
+        _show_key(shell, survey, key_placement(survey.ring, full_key(shell, key, bucket)))
         return
-    ring_membership = membership(shell.connection, ring_survey)
+    membership = fetch_membership(shell.connection, survey)
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
-        svg.write_text(drawn(ringpicture.build_diagram(ring_survey, ring_membership)), "utf-8")
+        svg.write_text(drawn(ringpicture.build_diagram(survey, membership)), "utf-8")
     if shell.json:
-        shell.emit(_as_json(ring_survey, ring_membership) | ({"svg": str(svg)} if svg else {}))
+        shell.emit(_as_json(survey, membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
         shell.print(f"Wrote {escaped(str(svg))}")
     else:
-        ringpicture.draw(shell, ringpicture.build_diagram(ring_survey, ring_membership))
+        ringpicture.draw(shell, ringpicture.build_diagram(survey, membership))
 
 
 # --- a key ----------------------------------------------------------------------------------------

@@ -19,8 +19,8 @@ from dynamo.admin.survey import (
     STARTED_EMPTY_FIX,
     Survey,
     ask_those,
+    collect_survey,
     describe_versions,
-    survey,
 )
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -243,14 +243,14 @@ def hints(shell: Shell) -> None:
     A hint is a write stored for a replica that was unavailable. It is delivered when that replica
     returns, and removed once the replica has it on disk.
     """
-    ring_survey = survey(shell.connection)
-    replies = ask_those(shell.connection, ring_survey, reports.HINTS)
+    survey = collect_survey(shell.connection)
+    replies = ask_those(shell.connection, survey, reports.HINTS)
     total = sum(hint["count"] for reply in replies.values() for hint in reply["hints"])
     if shell.json:
-        shell.emit({"hints": total, "nodes": list(replies.values()), "silent": ring_survey.silent})
+        shell.emit({"hints": total, "nodes": list(replies.values()), "silent": survey.silent})
         return
-    shell.print(show.text(_hint_summary(ring_survey, replies, total)))
-    rows = list(_hint_rows(ring_survey, replies))
+    shell.print(show.text(_hint_summary(survey, replies, total)))
+    rows = list(_hint_rows(survey, replies))
     if rows:
         shell.print()
         columns = ("HELD BY", "FOR", "SEEN AS", ">HINTS", ">BYTES", ">OLDEST")

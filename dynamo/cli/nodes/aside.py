@@ -9,7 +9,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.quarantine import KeyHolder, find_holders, release_keys, rows_by_key
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import plural
@@ -39,11 +39,11 @@ def aside(shell: Shell, offer: bool, forget: bool, node: str) -> int:
     """
     if offer and forget:
         raise click.UsageError("--offer cannot be used with --forget")
-    ring_survey = survey(shell.connection)
-    holders = [one for one in find_holders(shell.connection, ring_survey) if node in ("", one.name)]
+    survey = collect_survey(shell.connection)
+    holders = [one for one in find_holders(shell.connection, survey) if node in ("", one.name)]
     if offer or forget:
         return _release(shell, holders, "offer" if offer else "forget")
-    return _export(shell, holders, ring_survey.ring.partitions)
+    return _export(shell, holders, survey.ring.partitions)
 
 
 def _export(shell: Shell, holders: list[KeyHolder], partitions: int) -> int:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from dynamo.admin.drain import check_safe_to_stop
 from dynamo.admin.errors import Refused, Unfinished
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text
@@ -87,11 +87,11 @@ def _check(shell: Shell, settings: Settings) -> None:
         seeds = dict.fromkeys([str(settings.client), *listed])
         shell.connection.url = f"dynamo://{','.join(seeds)}"
     try:
-        ring_survey = survey(shell.connection)
+        survey = collect_survey(shell.connection)
     except ConnectionError:
         return
-    if len(ring_survey.ring.nodes) > 1 and settings.name in ring_survey.answers:
-        check_safe_to_stop(ring_survey, settings.name)
+    if len(survey.ring.nodes) > 1 and settings.name in survey.answers:
+        check_safe_to_stop(survey, settings.name)
 
 
 # --- the process ----------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from dynamo.admin.buckets import properties_json
 from dynamo.admin.explain import decoded, inspect, next_step, notes, role
 from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import key_placement
-from dynamo.admin.survey import survey
+from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
 from dynamo.cli.monitor.ring import full_key
@@ -50,13 +50,13 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
     has a value.
     """
     full = full_key(shell, key, bucket)
-    ring_survey = survey(shell.connection)
-    where = key_placement(ring_survey.ring, full)
-    view = inspect(shell.connection, ring_survey, full)
+    survey = collect_survey(shell.connection)
+    where = key_placement(survey.ring, full)
+    view = inspect(shell.connection, survey, full)
     if shell.json:
         shell.emit(as_json(key, where, view))
     else:
-        draw(shell, key, bucket, where, view, ring_survey.sides())
+        draw(shell, key, bucket, where, view, survey.sides())
     return exits.OK if view.shown else exits.ABSENT
 
 
