@@ -32,7 +32,7 @@ def back_up_nodes(
     progress(ProgressReport("nodes", 0, len(names)))
     for done, name in enumerate(names, 1):
         error = "no response"
-        if name in survey.answers:
+        if name in survey.replies:
             backup, error = connection.transport.backup(members[name], str(directory), timeout)
             backups += [backup] if backup else []
         if error:

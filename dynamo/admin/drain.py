@@ -20,11 +20,11 @@ def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, i
     """Return a member and its number of pending hints. Raises Refused if it does not respond."""
     survey = collect_survey(connection)
     check_member(survey.ring.nodes, name)
-    if name not in survey.answers:
+    if name not in survey.replies:
         raise Refused(
             f"{name} is not responding, so it cannot be drained", then=suggest.command("status")
         )
-    hints = sum(survey.answers[name]["hints"].values())
+    hints = sum(survey.replies[name]["hints"].values())
     return ContactNode(name, survey.ring.nodes[name]), hints
 
 
@@ -76,7 +76,7 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
     if not affected:
         return
     part = 100 * len(affected) / len(survey.ring.owners)
-    away = [other for other in survey.away if other != name]
+    away = [other for other in survey.unavailable if other != name]
     because = (
         f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
         if away

@@ -10,7 +10,7 @@ from dynamo.admin.buckets import describe_properties
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Unhealthy
 from dynamo.admin.key_view import Hint, KeyView, NodeVersion, Tombstone, Value
-from dynamo.admin.survey import Survey, ask_those
+from dynamo.admin.survey import Survey, query_responding
 from dynamo.client.errors import CodecError
 from dynamo.client.formatting import duration_text, sides_text
 from dynamo.core.base import reports
@@ -18,14 +18,14 @@ from dynamo.core.base import reports
 
 def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView:
     """Fetch and merge every responding node's version of a full key."""
-    replies = ask_those(connection, survey, reports.KEY.about(full.hex()))
+    replies = query_responding(connection, survey, reports.KEY.about(full.hex()))
     # Releases before 0.4.0 reply to a grouped key with an error.
     details = {name: reply for name, reply in replies.items() if "owners" in reply}
     if not details:
         raise Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
-    peers = {name: reply["peers"] for name, reply in survey.answers.items()}
+    peers = {name: reply["peers"] for name, reply in survey.replies.items()}
     return key_view.view_of(details, survey.states(), peers, int(time.time() * 1000))
 
 

@@ -23,7 +23,7 @@ def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
     """Summarize a link as its source reports it."""
     if source == target:
         return LinkSummary("self", "-")
-    state = survey.answers[source]["peers"].get(target) if source in survey.answers else None
+    state = survey.replies[source]["peers"].get(target) if source in survey.replies else None
     if state is None:
         return LinkSummary("unknown", "?")
     stats = probe_stats(survey, source, target)

@@ -158,7 +158,7 @@ class Membership:
 
 def fetch_membership(connection: AdminConnection, survey: Survey) -> Membership:
     """Fetch membership from all responding nodes, and ownership and tasks from the first."""
-    nodes = {name: survey.ring.nodes[name] for name in survey.answers}
+    nodes = {name: survey.ring.nodes[name] for name in survey.replies}
     views = (
         connection.transport.status(nodes, reports.MEMBERS, connection.query_timeout)
         if nodes

@@ -39,7 +39,7 @@ def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]
     for address, status in statuses.items():
         if status.get("set_aside") and not status.get("duplicate_of"):
             holders.setdefault(address, KeyHolder(status["node"], seeds[address]))
-    for address, status in survey.others.items():
+    for address, status in survey.duplicate_replies.items():
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
     return list(holders.values())

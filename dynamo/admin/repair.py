@@ -11,7 +11,7 @@ from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
-from dynamo.admin.survey import Survey, ask_those, collect_survey, gone_keys
+from dynamo.admin.survey import Survey, collect_survey, permanent_loss, query_responding
 from dynamo.core.base import reports
 
 REPAIR_S = 600.0  # the default timeout of the scrub, and of the sync
@@ -64,7 +64,7 @@ def send_repair_command(
 ) -> list[str]:
     """Send a repair command to `names`, or all responding nodes; return those that confirm."""
     confirmed = []
-    for name in survey.answers if names is None else names:
+    for name in survey.replies if names is None else names:
         address = survey.ring.nodes[name]
         response = connection.transport.change(address, "repair", command, connection.query_timeout)
         if response is not None and response[0]:
@@ -80,7 +80,7 @@ def corrupt_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
 
 def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
     """Return the keys that each node's disk has lost and that no other node has."""
-    losses = {name: gone_keys(status) for name, status in survey.answers.items()}
+    losses = {name: permanent_loss(status) for name, status in survey.replies.items()}
     return {name: loss for name, loss in losses.items() if loss is not None}
 
 
@@ -99,7 +99,7 @@ def differing_partitions(
 
 
 def _merkle_roots(connection: AdminConnection, survey: Survey, partition_ids: list[int]) -> Roots:
-    replies = ask_those(connection, survey, reports.ROOTS)
+    replies = query_responding(connection, survey, reports.ROOTS)
 
     def root(name: str, partition: int) -> str | None:
         reply = replies.get(name)
@@ -120,7 +120,7 @@ def _unequal(roots: Roots) -> list[int]:
 
 
 def _has_unresponsive_replica(survey: Survey, partition: int) -> bool:
-    return any(name not in survey.answers for name in survey.ring.owners[partition])
+    return any(name not in survey.replies for name in survey.ring.owners[partition])
 
 
 # --- repairing ------------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ def run_repair(
     began = time.monotonic()
     if scrub:  # first, so that anti-entropy repairs what it finds
         _scrub(connection, survey, timeout, progress)
-    ask_those(connection, survey, reports.EXCHANGE)
+    query_responding(connection, survey, reports.EXCHANGE)
     unsynced: list[int] = []
     if bucket is not None:
         connection.client(timeout=None).wait_converged(timeout, bucket=bucket)
@@ -151,7 +151,7 @@ def run_repair(
         differing=[x for x in unsynced if not _has_unresponsive_replica(survey, x)],
         not_compared=[x for x in unsynced if _has_unresponsive_replica(survey, x)],
         rows_transferred=max(0, _rows_transferred(after) - _rows_transferred(survey)),
-        corrupt_keys=corrupt_keys(ask_those(connection, after, reports.REPAIR)),
+        corrupt_keys=corrupt_keys(query_responding(connection, after, reports.REPAIR)),
         losses=permanent_losses(after),
         unresponsive=after.silent,
         took_s=time.monotonic() - began,
@@ -162,14 +162,14 @@ def _scrub(
     connection: AdminConnection, survey: Survey, timeout: float, progress: ProgressCallback
 ) -> None:
     """Have every node read all its rows, and wait for that."""
-    statuses = survey.answers.values()
+    statuses = survey.replies.values()
     step = f"rows read, of about {sum(status['keys'] for status in statuses):,}"
     before = sum(status["stats"].get("rows_scrubbed", 0) for status in statuses)
     done = 0
 
     def is_finished() -> bool:
         nonlocal done
-        scrubs = [x["scrub"] for x in ask_those(connection, survey, reports.REPAIR).values()]
+        scrubs = [x["scrub"] for x in query_responding(connection, survey, reports.REPAIR).values()]
         done = max(done, sum(scrub["read"] for scrub in scrubs) - before)
         progress(ProgressReport(step, done, None))
         return not any(scrub["hurried"] for scrub in scrubs)
@@ -197,7 +197,7 @@ def _await_sync(
         nonlocal unsynced, triggered_at
         if time.monotonic() - triggered_at >= RETRIGGER_S:
             triggered_at = time.monotonic()
-            ask_those(connection, survey, reports.EXCHANGE)
+            query_responding(connection, survey, reports.EXCHANGE)
         unsynced = _unequal(_merkle_roots(connection, survey, unsynced))
         progress(ProgressReport("partitions", total - len(unsynced), total))
         return all(_has_unresponsive_replica(survey, partition) for partition in unsynced)
@@ -211,12 +211,12 @@ def _await_ready(connection: AdminConnection) -> Survey:
 
     def survey_if_ready() -> Survey | None:
         latest = collect_survey(connection)
-        return latest if all(status["ready"] for status in latest.answers.values()) else None
+        return latest if all(status["ready"] for status in latest.replies.values()) else None
 
     return wait_until(survey_if_ready, READY_S, POLL_S) or collect_survey(connection)
 
 
 def _rows_transferred(survey: Survey) -> int:
     """Count the rows transferred by anti-entropy since the nodes started."""
-    stats = [status["stats"] for status in survey.answers.values()]
+    stats = [status["stats"] for status in survey.replies.values()]
     return sum(x.get("exchange_pulled", 0) + x.get("exchange_pushed", 0) for x in stats)

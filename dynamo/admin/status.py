@@ -53,7 +53,7 @@ def ring_status(survey: Survey, membership: Membership) -> RingStatus:
 
 
 def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatus:
-    transition, reply = membership.transition(name), survey.answers.get(name)
+    transition, reply = membership.transition(name), survey.replies.get(name)
     node = NodeStatus(
         name=name,
         address=str(survey.ring.nodes[name]),
@@ -81,14 +81,14 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
     deleted, since_ms, kept_by = survey.tombstones()
     nodes = []
     for name, address in ring.nodes.items():
-        reply: Mapping[str, object] = survey.answers.get(name, {})
+        reply: Mapping[str, object] = survey.replies.get(name, {})
         node: dict[str, Any] = {
             "name": name,
             "address": str(address),
             "state": survey.state(name),
             "zone": membership.zone(name),
             "wish": membership.transition(name),
-            "answers": name in survey.answers,
+            "answers": name in survey.replies,
             "silent_s": survey.silent_s(name),
         }
         kept = ["ready", "up_ms", "durability", "keys", "pending", "hints", "hint_bytes"]

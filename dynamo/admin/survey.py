@@ -33,7 +33,7 @@ STARTED_EMPTY_FIX = (
     "other nodes will restore its data"
 )
 
-Answers = dict[str, reports.Status]
+StatusReplies = dict[str, reports.Status]
 
 
 class DuplicateProcess(NamedTuple):
@@ -73,9 +73,9 @@ class Survey(NamedTuple):
     """The ring, and STATUS of every member that responded."""
 
     ring: Topology
-    answers: Answers
+    replies: StatusReplies
     # The status of duplicate processes, by address.
-    others: Answers = {}  # noqa: RUF012
+    duplicate_replies: StatusReplies = {}  # noqa: RUF012
     # How far the wall clock of each is ahead of this machine's, in s, within `query_s`.
     clocks: dict[str, float] = {}  # noqa: RUF012
     query_s: float = 0.0
@@ -83,31 +83,31 @@ class Survey(NamedTuple):
     probes: dict[str, str] = {}  # noqa: RUF012
 
     @property
-    def away(self) -> list[str]:
+    def unavailable(self) -> list[str]:
         """Members that are down or did not respond."""
         return [
             name
             for name, state in self.states().items()
-            if state == "down" or name not in self.answers
+            if state == "down" or name not in self.replies
         ]
 
     @property
     def silent(self) -> list[str]:
         """Members that did not respond."""
-        return [name for name in self.ring.nodes if name not in self.answers]
+        return [name for name in self.ring.nodes if name not in self.replies]
 
     @property
     def locked_out(self) -> list[str]:
         """Members that run a release without groups in a ring that has them."""
-        reported = {x for reply in self.answers.values() for x in reply.get("locked_out", ())}
+        reported = {x for reply in self.replies.values() for x in reply.get("locked_out", ())}
         return [name for name in self.ring.nodes if name in reported]
 
     def state(self, name: str) -> str:
         """Return the majority view of a node: up, suspect or down."""
         votes = Counter(
-            reply["peers"][name] for reply in self.answers.values() if name in reply["peers"]
+            reply["peers"][name] for reply in self.replies.values() if name in reply["peers"]
         )
-        responded = name in self.answers
+        responded = name in self.replies
         if not votes:
             return "up" if responded else "down"
         if name in self.locked_out:
@@ -118,12 +118,12 @@ class Survey(NamedTuple):
 
     def is_up_for_peers(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
-        votes = [reply["peers"].get(name) for peer, reply in self.answers.items() if peer != name]
+        votes = [reply["peers"].get(name) for peer, reply in self.replies.items() if peer != name]
         return votes.count("up") >= quorum(len(votes))
 
     def silent_s(self, name: str) -> float | None:
         """Seconds since any member heard from the node; None if one considers it up."""
-        seen = [reply for peer, reply in self.answers.items() if peer != name]
+        seen = [reply for peer, reply in self.replies.items() if peer != name]
         if not seen or not all(name in reply.get("silent_ms", ()) for reply in seen):
             return None
         return float(min(reply["silent_ms"][name] for reply in seen)) / 1000
@@ -134,7 +134,7 @@ class Survey(NamedTuple):
     def hints_for(self) -> dict[str, int]:
         """Count the pending hints on responding nodes, by target replica."""
         waiting: Counter[str] = Counter()
-        for reply in self.answers.values():
+        for reply in self.replies.values():
             waiting.update(
                 {hint_target: count for hint_target, count in reply["hints"].items() if count}
             )
@@ -144,20 +144,20 @@ class Survey(NamedTuple):
 
     def tombstones(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
-        tombstones = [reply["deleted"] for reply in self.answers.values() if reply.get("deleted")]
+        tombstones = [reply["deleted"] for reply in self.replies.values() if reply.get("deleted")]
         since_ms = min((each["since_wall_ms"] for each in tombstones if each["keys"]), default=0)
         kept = {name: why for each in tombstones for name, why in each["kept_by"].items()}
         return sum(each["keys"] for each in tombstones), since_ms, dict(sorted(kept.items()))
 
     def version(self, name: str) -> str | None:
         """Return a node's version, or None if it did not respond."""
-        reply = self.answers.get(name)
+        reply = self.replies.get(name)
         return None if reply is None else str(reply.get("version", FIRST_VERSION))
 
     def versions(self) -> dict[str, list[str]]:
         """Group responding nodes by version, and by build where builds differ."""
         groups: dict[str, dict[str, list[str]]] = {}
-        for name, reply in self.answers.items():
+        for name, reply in self.replies.items():
             builds = groups.setdefault(str(self.version(name)), {})
             builds.setdefault(str(reply.get("build", "")), []).append(name)
         return {
@@ -168,8 +168,8 @@ class Survey(NamedTuple):
 
     def duplicates(self) -> list[DuplicateProcess]:
         """Return the duplicate processes that use a member's name."""
-        processes = [(reply["node"], address) for address, reply in self.others.items()]
-        for reply in self.answers.values():
+        processes = [(reply["node"], address) for address, reply in self.duplicate_replies.items()]
+        for reply in self.replies.values():
             duplicates = (reply.get("duplicates") or {}).items()
             processes += [
                 (name, address) for name, addresses in duplicates for address in addresses
@@ -179,7 +179,9 @@ class Survey(NamedTuple):
                 name,
                 str(self.ring.nodes.get(name, "?")),
                 address,
-                self.others[address].get("taken_alone") if address in self.others else None,
+                self.duplicate_replies[address].get("taken_alone")
+                if address in self.duplicate_replies
+                else None,
             )
             for name, address in sorted({*processes})
         ]
@@ -187,13 +189,13 @@ class Survey(NamedTuple):
     @property
     def began_empty(self) -> list[str]:
         """Nodes that started with an unexpectedly empty data directory."""
-        return [name for name, reply in self.answers.items() if reply.get("began_empty")]
+        return [name for name, reply in self.replies.items() if reply.get("began_empty")]
 
     @property
     def set_aside(self) -> dict[str, tuple[int, str]]:
         """Each node's count of keys held for review, and its address. Includes removed nodes."""
         by_node = {}
-        for name, reply in self.answers.items():
+        for name, reply in self.replies.items():
             if keys := reply.get("set_aside"):
                 by_node[name] = (int(keys), str(self.ring.nodes[name]))
             for other, removed in (reply.get("set_aside_by_removed") or {}).items():
@@ -203,13 +205,13 @@ class Survey(NamedTuple):
     @property
     def disk_full(self) -> list[str]:
         """Nodes that reject writes because their disks are full."""
-        unwritable = [name for name, x in self.answers.items() if not x.get("writable", True)]
+        unwritable = [name for name, x in self.replies.items() if not x.get("writable", True)]
         return [name for name in unwritable if name not in self.directory_errors]
 
     @property
     def directory_errors(self) -> dict[str, str]:
         """Nodes that reject writes because they cannot use their data directories, with reasons."""
-        errors = {name: reply.get("directory_error") for name, reply in self.answers.items()}
+        errors = {name: reply.get("directory_error") for name, reply in self.replies.items()}
         return {name: error for name, error in errors.items() if error}
 
     def sides(self) -> list[list[str]]:
@@ -218,7 +220,7 @@ class Survey(NamedTuple):
         Two nodes are disconnected only if each considers the other down, because the views differ
         briefly after a node starts.
         """
-        left = list(self.answers)
+        left = list(self.replies)
         groups = []
         while left:
             group, queue = [], [left.pop(0)]
@@ -233,7 +235,7 @@ class Survey(NamedTuple):
 
     def are_connected(self, one: str, other: str) -> bool:
         """Whether at least one of two responding nodes does not consider the other down."""
-        views = (self.answers[one]["peers"].get(other), self.answers[other]["peers"].get(one))
+        views = (self.replies[one]["peers"].get(other), self.replies[other]["peers"].get(one))
         return any(view != "down" for view in views)
 
     # --- availability -----------------------------------------------------------------------------
@@ -248,7 +250,7 @@ class Survey(NamedTuple):
 
     def partitions_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
         """Partitions with fewer than `needed` live replicas, treating `without` as down."""
-        gone = {*self.away, *without}
+        gone = {*self.unavailable, *without}
         return [
             partition
             for partition, owners in enumerate(self.ring.owners)
@@ -274,16 +276,16 @@ def collect_survey(connection: AdminConnection) -> Survey:
     late = {
         name: ring.nodes[name]
         for name in survey.silent
-        if not survey.answers or survey.state(name) != "down"
+        if not survey.replies or survey.state(name) != "down"
     }
     if late and connection.query_timeout > first:
         survey = _with_replies(connection, survey, late, connection.query_timeout - first)
     # In order of name, regardless of which node responded first.
-    ordered = {name: survey.answers[name] for name in ring.nodes if name in survey.answers}
+    ordered = {name: survey.replies[name] for name in ring.nodes if name in survey.replies}
     for name in survey.locked_out:
         if name in ordered:  # it considers all nodes down, which is not a network partition
             ordered[name]["peers"] = {}
-    return _separate_duplicates(connection, survey._replace(answers=ordered))
+    return _separate_duplicates(connection, survey._replace(replies=ordered))
 
 
 def _with_replies(
@@ -294,7 +296,7 @@ def _with_replies(
     replies = connection.transport.status(nodes, reports.STATUS, wait_s)
     clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in replies.items() if x.get("wall_ms")}
     return survey._replace(
-        answers=survey.answers | replies,
+        replies=survey.replies | replies,
         clocks=survey.clocks | clocks,
         query_s=max(survey.query_s, time.monotonic() - began_s),
     )
@@ -312,7 +314,7 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
         return Address(host, int(port))
 
     wait_s = min(FIRST_ROUND_S, connection.query_timeout)
-    ring, replies = survey.ring, survey.answers
+    ring, replies = survey.ring, survey.replies
     others = {str(ring.nodes[n]): x for n, x in replies.items() if x.get("duplicate_of")}
     if others:
         real = {x["node"]: at(x["duplicate_of"]) for x in others.values()}
@@ -331,14 +333,14 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
     if unknown:
         more = connection.transport.status(unknown, reports.STATUS, wait_s)
         others |= {text: reply for text, reply in more.items() if reply.get("duplicate_of")}
-    return survey._replace(ring=ring, answers=replies, others=others)
+    return survey._replace(ring=ring, replies=replies, duplicate_replies=others)
 
 
-def ask_those(
+def query_responding(
     connection: AdminConnection, survey: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query to the members that responded to the survey."""
-    nodes = {name: survey.ring.nodes[name] for name in survey.answers}
+    nodes = {name: survey.ring.nodes[name] for name in survey.replies}
     replies = connection.transport.status(nodes, what, connection.query_timeout)
     return {name: replies[name] for name in nodes if name in replies}
 
@@ -346,8 +348,8 @@ def ask_those(
 def describe_versions(survey: Survey) -> str:
     """Describe which nodes run which version."""
     versions = survey.versions()
-    if len(versions) == 1 and len(survey.answers) > 1:
-        return f"all {len(survey.answers)} responding nodes run {next(iter(versions))}"
+    if len(versions) == 1 and len(survey.replies) > 1:
+        return f"all {len(survey.replies)} responding nodes run {next(iter(versions))}"
     phrases = [
         f"{join_words(names)} {'runs' if len(names) == 1 else 'run'} {version}"
         for version, names in versions.items()
@@ -358,21 +360,21 @@ def describe_versions(survey: Survey) -> str:
 # --- shared messages ------------------------------------------------------------------------------
 
 PARTITIONS_SHOWN = 5
-ACCEPT = "restore them from a backup, or run dynamo repair accept"
+LOSS_FIX = "restore them from a backup, or run dynamo repair accept"
 
 
-def kept_aside(name: str, keys: int) -> str:
+def describe_quarantine(name: str, keys: int) -> str:
     """Describe the keys that a node holds for operator review."""
     return f"{name} has set aside {plural(keys, 'key')} that may have been deleted"
 
 
-def gone_keys(reply: reports.Status) -> reports.Loss | None:
+def permanent_loss(reply: reports.Status) -> reports.Loss | None:
     """Return a node's permanent data loss, unless an operator has accepted it."""
     gone = gaps["gone"] if (gaps := reply.get("gaps")) else None
     return gone if gone and gone["arcs"] else None
 
 
-def keys_lost(gap: reports.Loss) -> str:
+def describe_loss(gap: reports.Loss) -> str:
     """Describe a loss, such as "12 keys in partitions 3, 5 and 9"."""
     keys = plural(gap["keys"], "key") if gap["keys"] else "some keys"
     if gap["keys"] and not gap["counted"]:

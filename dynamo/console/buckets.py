@@ -30,7 +30,7 @@ class Buckets:
 
     def state(self, survey: Survey, count: bool) -> dict[str, object]:
         """Return the buckets, largest first. `count` starts a new count."""
-        small = sum(reply["keys"] for reply in survey.answers.values()) <= AUTO_COUNT_ROWS_MAX
+        small = sum(reply["keys"] for reply in survey.replies.values()) <= AUTO_COUNT_ROWS_MAX
         due = small and time.time() - self._counted_s > AUTO_COUNT_S
         if (count or due) and self._counting.acquire(blocking=False):
             threading.Thread(target=self._count, name="count", daemon=True).start()

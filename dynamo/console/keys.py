@@ -43,7 +43,7 @@ def _full_key(survey: Survey, bucket: str, group: str, key: str) -> bytes:
             full = groups.prefix(name, raw) + sort_keys.encode(parse_sort_key(key))
     except ValueError as error:
         raise KeyInvalid(str(error), key=key) from error
-    limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in survey.answers.values())
+    limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in survey.replies.values())
     if 0 < limit < groups.key_bytes(full):
         raise KeyInvalid(f"the key is longer than {limit:,} bytes", key=key)
     return full
@@ -74,7 +74,7 @@ def list_keys(
     partitions, deadline = survey.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()
     skipped, window = 0, 1
-    seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.answers)
+    seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.replies)
     with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
         while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
             starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
@@ -124,7 +124,7 @@ def _pages(
         (partition, node)
         for partition in starts
         for node in survey.ring.owners[partition]
-        if node in survey.answers
+        if node in survey.replies
     ]
     raw.stream(((partition, request(partition, node)) for partition, node in live), collect)
     if denials:

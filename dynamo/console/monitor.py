@@ -55,7 +55,7 @@ class Monitor:
     def _poll(self) -> None:
         """Query all nodes and publish the result."""
         facts = collect_all(self.connection)
-        if not facts.survey.answers:
+        if not facts.survey.replies:
             raise self.connection.unreachable(map(str, facts.survey.ring.nodes.values()))
         now_s, current = time.time(), problems(facts)
         with self._lock:

@@ -54,7 +54,7 @@ def snapshot(
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
-        "away": survey.away,
+        "away": survey.unavailable,
         "under_replicated": len(survey.partitions_below(survey.ring.n)),
         "segments": _segments(facts),
         "transfers": list(islice(transfer_rows(facts.transfers), TRANSFERS_MAX)),

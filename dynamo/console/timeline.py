@@ -51,7 +51,7 @@ class Timeline:
     def _members(self, now_s: float, survey: Survey) -> None:
         before = self._uptimes_ms
         after = self._uptimes_ms = {
-            name: survey.answers[name]["up_ms"] if name in survey.answers else before.get(name, 0)
+            name: survey.replies[name]["up_ms"] if name in survey.replies else before.get(name, 0)
             for name in survey.ring.nodes
         }
         if not before:

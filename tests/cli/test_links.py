@@ -506,7 +506,7 @@ def test_each_down_node_has_its_own_reason(show: Show) -> None:
 def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
     replies = healthy_replies(5)
     del replies["n5"]
-    survey = survey_of(healthy_replies(5))._replace(answers=replies, probes={"n5": SILENT})
+    survey = survey_of(healthy_replies(5))._replace(replies=replies, probes={"n5": SILENT})
     (finding,) = nodes(Facts(survey, Membership({}, {}, [])))
     assert finding.message == (
         "n5 is not responding: it is unreachable from here, but other nodes can reach it"

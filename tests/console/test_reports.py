@@ -94,7 +94,7 @@ def test_a_truncated_matrix_keeps_the_node_that_is_down():
 def test_an_even_network_partition_is_not_reported_as_unwritable():
     ring = LargeRing(5)  # n5 is down
     facts = facts_of(ring)
-    for name, answer in facts.survey.answers.items():
+    for name, answer in facts.survey.replies.items():
         answer["peers"] |= dict.fromkeys(("n3", "n4") if name < "n3" else ("n1", "n2"), "down")
     result = snapshot(facts, problems(facts), {})
     assert result["verdict"] == "degraded"

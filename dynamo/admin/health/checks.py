@@ -41,11 +41,11 @@ from dynamo.admin.health.node_checks import (
     versions,
 )
 from dynamo.admin.survey import (
-    ACCEPT,
-    Answers,
-    gone_keys,
-    kept_aside,
-    keys_lost,
+    LOSS_FIX,
+    StatusReplies,
+    describe_loss,
+    describe_quarantine,
+    permanent_loss,
 )
 from dynamo.client.formatting import duration_text, join_words, key_text, plural, size_text
 from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
@@ -71,7 +71,7 @@ def replication(facts: Facts) -> Iterator[Finding]:
     ring = facts.survey.ring
     count = len(ring.nodes)
     # The ring reply caps n at the node count; each status reports the configured value.
-    rings = [reply.get("ring", {}) for reply in facts.survey.answers.values()]
+    rings = [reply.get("ring", {}) for reply in facts.survey.replies.values()]
     wanted = max((each.get("copies", 0) for each in rings), default=0)
     if count < max(wanted, ring.n):
         yield Finding(
@@ -109,7 +109,7 @@ def replication(facts: Facts) -> Iterator[Finding]:
 
 
 def hints(facts: Facts) -> Iterator[Finding]:
-    now_s, old, unreachable = time.time(), {}, facts.survey.away
+    now_s, old, unreachable = time.time(), {}, facts.survey.unavailable
     for name, reply in facts.hints.items():
         for hint in reply["hints"]:
             target = hint["home"]
@@ -151,7 +151,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
 
 
 def anti_entropy(facts: Facts) -> Iterator[Finding]:
-    unsure = [name for name, x in facts.survey.answers.items() if not x.get("ready", True)]
+    unsure = [name for name, x in facts.survey.replies.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
@@ -161,8 +161,8 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
             True,
             nodes=tuple(unsure),
         )
-    yield from _behind(facts.survey.answers)
-    away = facts.survey.away
+    yield from _behind(facts.survey.replies)
+    away = facts.survey.unavailable
     for name, reply in facts.repair.items():
         for peer, count in reply.get("missed", {}).items():
             yield Finding(
@@ -194,7 +194,7 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _behind(replies: Answers) -> Iterator[Finding]:
+def _behind(replies: StatusReplies) -> Iterator[Finding]:
     behind = {name: x["behind"] for name, x in replies.items() if x.get("behind", {}).get("arcs")}
     if behind:
         left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
@@ -239,7 +239,7 @@ def corruption(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-    for name, reply in facts.survey.answers.items():
+    for name, reply in facts.survey.replies.items():
         if reply.get("corrupt") and name not in lost:
             damaged = plural(reply["corrupt"], "corrupt record")
             yield Finding(
@@ -254,19 +254,19 @@ def corruption(facts: Facts) -> Iterator[Finding]:
 
 
 def losses(facts: Facts) -> Iterator[Finding]:
-    for name, reply in facts.survey.answers.items():
-        if gone := gone_keys(reply):
+    for name, reply in facts.survey.replies.items():
+        if gone := permanent_loss(reply):
             yield Finding(
-                f"the disk of {name} has lost {keys_lost(gone)}, and no other node has them",
+                f"the disk of {name} has lost {describe_loss(gone)}, and no other node has them",
                 "restore them from a backup if you have one, then run "
                 f"{suggest.command('repair accept')}. Replace the disk of {name}",
-                f"reads of these keys find nothing: {suggest.from_node(ACCEPT)}",
+                f"reads of these keys find nothing: {suggest.from_node(LOSS_FIX)}",
                 DEGRADED,
                 nodes=(name,),
             )
         if (gaps := reply.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
-                f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
+                f"the disk of {name} has lost {describe_loss(healing)}, and other replicas are "
                 "restoring them",
                 f"{suggest.from_node(WAIT_COMMAND)}, then replace the disk of {name}",
                 "the other replicas serve reads of these keys",
@@ -279,7 +279,7 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
     keys, since_ms, kept = facts.survey.tombstones()
     age_s = time.time() - since_ms / 1000
     if keys and kept and age_s > TOMBSTONE_S:
-        gone = [name for name in kept if name in facts.survey.away]
+        gone = [name for name in kept if name in facts.survey.unavailable]
         yield Finding(
             f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{duration_text(age_s)}: {'; '.join(kept.values())}",
@@ -293,8 +293,8 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
 def quarantined_keys(facts: Facts) -> Iterator[Finding]:
     for name, (count, _) in facts.survey.set_aside.items():
         yield Finding(
-            f"{kept_aside(name, count)}: it missed a tombstone purge, so it cannot distinguish "
-            "live keys from deleted ones",
+            f"{describe_quarantine(name, count)}: it missed a tombstone purge, so it cannot "
+            "distinguish live keys from deleted ones",
             f"{suggest.command('aside', node=name)} > kept.jsonl exports them for review; "
             f"then {suggest.command('aside', node=name, offer=True)} returns them to the "
             "ring, or --forget purges them",

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.findings import Facts
 from dynamo.admin.membership import fetch_membership
-from dynamo.admin.survey import Survey, ask_those, collect_survey
+from dynamo.admin.survey import Survey, collect_survey, query_responding
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import reports
 
@@ -26,7 +26,7 @@ def collect_basic(connection: AdminConnection) -> Facts:
             )
         )
     facts = Facts(survey, fetch_membership(connection, survey))
-    if any(reply.get("corrupt") for reply in survey.answers.values()):
+    if any(reply.get("corrupt") for reply in survey.replies.values()):
         # Find out whether the corrupt keys can still be repaired.
         return facts._replace(repair=query_supported(connection, survey, reports.REPAIR))
     return facts
@@ -67,4 +67,6 @@ def query_supported(
     connection: AdminConnection, survey: Survey, what: reports.Query[reports.Reply]
 ) -> dict[str, reports.Reply]:
     """Send another query, dropping the empty replies of nodes that do not support it."""
-    return {name: reply for name, reply in ask_those(connection, survey, what).items() if reply}
+    return {
+        name: reply for name, reply in query_responding(connection, survey, what).items() if reply
+    }

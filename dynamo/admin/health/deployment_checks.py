@@ -13,7 +13,7 @@ SEEDS_SHOWN = 3
 
 def bootstrap(facts: Facts) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
-    replies = facts.survey.answers
+    replies = facts.survey.replies
     if foreign := {name for reply in replies.values() for name in reply.get("foreign", ())}:
         rejected = tuple(sorted(foreign, key=natural_order))
         yield Finding(
@@ -48,7 +48,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
 def ignored_settings(facts: Facts) -> Iterator[Finding]:
     """Report configured values that the ring's stored settings override."""
     nodes: dict[tuple[str, int, int], list[str]] = {}
-    for node, reply in facts.survey.answers.items():
+    for node, reply in facts.survey.replies.items():
         for name, value in reply.get("ignored_settings", {}).items():
             nodes.setdefault((name, value, reply["settings"][name]), []).append(node)
     for (name, value, stored), names in nodes.items():

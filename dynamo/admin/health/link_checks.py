@@ -58,7 +58,7 @@ class ProbeStats(reports.LinkStats):
 
 def probe_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
     """Return probe statistics, or None if `one` did not respond or is too old to report them."""
-    fields = survey.answers[one].get("links", {}).get(other) if one in survey.answers else None
+    fields = survey.replies[one].get("links", {}).get(other) if one in survey.replies else None
     return ProbeStats(*fields[:6]) if fields else None
 
 
@@ -70,10 +70,10 @@ def _between(survey: Survey, one: str, other: str) -> list[ProbeStats]:
 
 def _usable_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
     stats = probe_stats(survey, one, other)
-    heard = one in survey.answers and survey.answers[one]["peers"].get(other, "down") != "down"
+    heard = one in survey.replies and survey.replies[one]["peers"].get(other, "down") != "down"
     return (
         stats
-        if stats is not None and stats.has_enough_samples and heard and other in survey.answers
+        if stats is not None and stats.has_enough_samples and heard and other in survey.replies
         else None
     )
 
@@ -81,7 +81,7 @@ def _usable_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
 def speed(facts: Facts) -> Iterator[Finding]:
     """Nodes and links that are slow or lose messages."""
     survey = facts.survey
-    names = [*survey.answers]
+    names = [*survey.replies]
     asking = min(len(names) - 1, OBSERVERS_MAX)
     columns = {}
     for at, name in enumerate(names):
@@ -108,7 +108,7 @@ def speed(facts: Facts) -> Iterator[Finding]:
 
 def _lagging(survey: Survey) -> dict[str, int]:
     """Return the event loop lag of the nodes that report much more of it than the others."""
-    late = {name: reply.get("late_ms", 0) for name, reply in survey.answers.items()}
+    late = {name: reply.get("late_ms", 0) for name, reply in survey.replies.items()}
     return {
         name: ms
         for name, ms in late.items()
@@ -120,7 +120,7 @@ def _lagging(survey: Survey) -> dict[str, int]:
 
 def _is_warmed_up(survey: Survey, name: str) -> bool:
     """Whether a node has run long enough that startup does not dominate its statistics."""
-    return any(_usable_stats(survey, name, peer) for peer in survey.answers[name].get("links", {}))
+    return any(_usable_stats(survey, name, peer) for peer in survey.replies[name].get("links", {}))
 
 
 def _outliers(
@@ -206,7 +206,7 @@ def _suspect_links(survey: Survey, names: list[str]) -> Iterator[tuple[str, str]
     place = {name: at for at, name in enumerate(names)}
     seen = set()
     for one in names:
-        for other, fields in survey.answers[one].get("links", {}).items():
+        for other, fields in survey.replies[one].get("links", {}).items():
             link = ProbeStats(*fields[:6])
             ill = (
                 link.lately_ms >= SLOW_MS
@@ -235,7 +235,7 @@ def _stuck(ways: list[ProbeStats]) -> bool:
 
 def is_one_way(survey: Survey, one: str, other: str) -> bool:
     """Whether the link between two nodes carries traffic in one direction at most."""
-    replies = survey.answers
+    replies = survey.replies
     if replies[one]["peers"].get(other) != "down" != replies[other]["peers"].get(one):
         return False
     both = probe_stats(survey, one, other), probe_stats(survey, other, one)

@@ -42,13 +42,13 @@ SHARED_SETTINGS = ("n", "r", "w", "partitions")
 def availability(facts: Facts) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need."""
     survey = facts.survey
-    away, live = survey.away, len(survey.ring.nodes) - len(survey.away)
+    away, live = survey.unavailable, len(survey.ring.nodes) - len(survey.unavailable)
     if len(sides := survey.sides()) > 1:
         # Without a majority side, most nodes consider every node down, but each side may write.
         live = max(live, *map(len, sides))
     gone = f"{describe_unavailable(survey)}; " if away else ""
     full = [name for name in survey.disk_full if name not in away]
-    drained = [name for name, reply in survey.answers.items() if reply.get("draining")]
+    drained = [name for name, reply in survey.replies.items() if reply.get("draining")]
     if live < survey.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
         yield Finding(
@@ -93,8 +93,8 @@ def availability(facts: Facts) -> Iterator[Finding]:
 
 def describe_unavailable(survey: Survey) -> str:
     """Describe the unavailable nodes."""
-    down = [name for name in survey.away if survey.state(name) == "down"]
-    silent = [name for name in survey.away if name not in down]
+    down = [name for name in survey.unavailable if survey.state(name) == "down"]
+    silent = [name for name in survey.unavailable if name not in down]
     parts = []
     if down:
         parts.append(f"{join_words(down)} {'is' if len(down) == 1 else 'are'} down")
@@ -129,7 +129,7 @@ def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
 
     The ring does not accept the new address of such a node, so it cannot be asked directly.
     """
-    for reply in survey.answers.values():
+    for reply in survey.replies.values():
         if theirs := reply.get("refused_settings", {}).get(name):
             ours: dict[str, Any] = dict(reply["settings"])
             keys = [key for key in SHARED_SETTINGS if theirs[key] != ours[key]]
@@ -166,7 +166,7 @@ def _down_node_fix(survey: Survey, name: str) -> str:
 
 
 def _quorum_fix(survey: Survey) -> str:
-    away = survey.away
+    away = survey.unavailable
     if not away:  # the ring has become smaller than what a request needs
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
     if survey.locked_out:
@@ -196,7 +196,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             nodes=tuple(chain(*sides)),
         )
     for name in survey.ring.nodes:
-        state, responds = survey.state(name), name in survey.answers and name not in locked_out
+        state, responds = survey.state(name), name in survey.replies and name not in locked_out
         if (state == "up" and responds) or (len(sides) > 1 and responds):
             continue
         level = DEGRADED if state == "down" or not responds else RECOVERING
@@ -255,7 +255,9 @@ def links(facts: Facts) -> Iterator[Finding]:
 
 def duplicate_names(facts: Facts) -> Iterator[Finding]:
     for duplicate in facts.survey.duplicates():
-        if duplicate.name in facts.survey.away and _refused_settings(facts.survey, duplicate.name):
+        if duplicate.name in facts.survey.unavailable and _refused_settings(
+            facts.survey, duplicate.name
+        ):
             continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
             duplicate.what,
@@ -277,7 +279,7 @@ def directories(facts: Facts) -> Iterator[Finding]:
 
 
 def requests(facts: Facts) -> Iterator[Finding]:
-    drained = [name for name, reply in facts.survey.answers.items() if reply.get("draining")]
+    drained = [name for name, reply in facts.survey.replies.items() if reply.get("draining")]
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
@@ -317,7 +319,7 @@ def changes(facts: Facts) -> Iterator[Finding]:
 
 
 def authentication(facts: Facts) -> Iterator[Finding]:
-    wide_open = [name for name, x in facts.survey.answers.items() if x.get("door") == "open"]
+    wide_open = [name for name, x in facts.survey.replies.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
             f"{join_words(wide_open)} can be reached from other machines without authentication: "
@@ -342,7 +344,7 @@ def versions(facts: Facts) -> Iterator[Finding]:
 
 def settings(facts: Facts) -> Iterator[Finding]:
     nodes_by_value: dict[str, dict[Any, list[str]]] = {}
-    for node, reply in facts.survey.answers.items():
+    for node, reply in facts.survey.replies.items():
         here = reply.get("settings")  # older versions do not report them
         for name, value in ({**here, "durability": reply["durability"]} if here else {}).items():
             nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)

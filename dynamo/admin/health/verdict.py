@@ -50,17 +50,17 @@ def verdict(facts: Facts) -> Verdict:
         text = "all keys are readable and writable while the ring changes."
     elif worst.level == RECOVERING:
         text = "all keys are readable and writable while the ring recovers."
-    elif worst.level == DEGRADED and len(survey.away) > 1 and len(survey.sides()) < 2:
+    elif worst.level == DEGRADED and len(survey.unavailable) > 1 and len(survey.sides()) < 2:
         text = (
             f"{describe_unavailable(survey)}; all keys are readable and writable, and missed "
             "writes are stored as hints."
         )
     summarized = (
-        [describe_absence(survey, name) for name in survey.away]
+        [describe_absence(survey, name) for name in survey.unavailable]
         if describe_unavailable(survey) in text
         else []
     )
-    whys = {name: absence_cause(survey, name) for name in survey.away}
+    whys = {name: absence_cause(survey, name) for name in survey.unavailable}
     problems = [f"{name}: {why}" for name, why in whys.items() if why and why not in text]
     problems += [
         each.what for each in ranked if each.what not in text and each.what not in summarized

@@ -41,7 +41,7 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
 
 def _remaining_replicas(survey: Survey, node: str) -> str:
     """Describe how many live replicas of the node's partitions remain."""
-    up = [name for name in survey.states() if name not in survey.away and name != node]
+    up = [name for name in survey.states() if name not in survey.unavailable and name != node]
     held = [owners for owners in survey.ring.owners if node in owners]
     if not held:
         return "It owns no partitions."

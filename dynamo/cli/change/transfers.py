@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo.admin import suggest
 from dynamo.admin.membership import Membership, fetch_membership
-from dynamo.admin.survey import Survey, ask_those, collect_survey
+from dynamo.admin.survey import Survey, collect_survey, query_responding
 from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -40,7 +40,7 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 def transfers(shell: Shell) -> None:
     """Show partition transfers, their progress, and what blocks them."""
     survey = collect_survey(shell.connection)
-    replies = ask_those(shell.connection, survey, reports.TRANSFERS)
+    replies = query_responding(shell.connection, survey, reports.TRANSFERS)
     membership = fetch_membership(shell.connection, survey)
     if shell.json:
         left = len(membership.moving)
@@ -119,7 +119,7 @@ def gossip(shell: Shell) -> None:
     VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
     survey = collect_survey(shell.connection)
-    replies = ask_those(shell.connection, survey, reports.GOSSIP)
+    replies = query_responding(shell.connection, survey, reports.GOSSIP)
     membership = fetch_membership(shell.connection, survey)
     if shell.json:
         views = membership.sides(exact=True)

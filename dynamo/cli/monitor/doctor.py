@@ -62,6 +62,6 @@ def _print(shell: Shell, facts: Facts, by_check: dict[str, list[Finding]]) -> No
     nodes = facts.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
     if facts.survey.silent:
-        responding = len(facts.survey.answers)
+        responding = len(facts.survey.replies)
         text += f" {responding} of {len(nodes)} nodes responded; the others were not checked."
     shell.print(show.text(text))

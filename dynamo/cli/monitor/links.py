@@ -79,7 +79,7 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
 
 def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
     entries = []
-    for one, reply in survey.answers.items():
+    for one, reply in survey.replies.items():
         for other in survey.ring.nodes:
             if other == one:
                 continue
@@ -89,7 +89,7 @@ def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
             entries.append({"from": one, "to": other, "state": state, **fields})
     return {
         "links": entries,
-        "late_ms": {name: reply.get("late_ms") for name, reply in survey.answers.items()},
+        "late_ms": {name: reply.get("late_ms") for name, reply in survey.replies.items()},
         "silent": survey.silent,
         "findings": [finding.as_json() for finding in findings],
     }
@@ -174,12 +174,12 @@ def _print_outliers(shell: Shell, survey: Survey, names: list[str]) -> None:
     """Print only the outliers of a large ring."""
     measured = {
         (one, other): stats
-        for one in survey.answers
+        for one in survey.replies
         for other in names
         if (stats := probe_stats(survey, one, other)) is not None and stats.ms >= 0
     }
     usual_ms = median_low(each.ms for each in measured.values()) if measured else 0
-    odd = {name: 0 for name in names if name not in survey.away}
+    odd = {name: 0 for name in names if name not in survey.unavailable}
     for one in odd:
         for other in odd:
             link = link_summary(survey, one, other)
@@ -192,7 +192,7 @@ def _print_outliers(shell: Shell, survey: Survey, names: list[str]) -> None:
     if most:
         _print_matrix(shell, survey, [name for name in names if name in most])
         shell.print()
-    if survey.away:
+    if survey.unavailable:
         shell.print(show.text(f"{describe_unavailable(survey)}."))
     count = f"{len(most)} of {len(odd):,} nodes stand out" if most else "No node stands out"
     shell.print(

@@ -18,11 +18,11 @@ from dynamo.admin.repair import (
     send_repair_command,
 )
 from dynamo.admin.survey import (
-    ACCEPT,
+    LOSS_FIX,
     Survey,
-    ask_those,
     collect_survey,
-    keys_lost,
+    describe_loss,
+    query_responding,
 )
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, Shell, command
@@ -274,8 +274,8 @@ def _print_corrupt(shell: Shell, lost: list[bytes]) -> None:
 
 def _print_losses(shell: Shell, gone: dict[str, reports.Loss]) -> None:
     for name, loss in gone.items():
-        text = f": {keys_lost(loss)}, which the disk of {name} has lost. No other node has them"
-        shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(ACCEPT)}."))
+        text = f": {describe_loss(loss)}, which the disk of {name} has lost. No other node has them"
+        shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(LOSS_FIX)}."))
 
 
 def _accept(shell: Shell, survey: Survey) -> int:
@@ -289,7 +289,7 @@ def _accept(shell: Shell, survey: Survey) -> int:
         shell.print("No responding node has permanently lost keys.")
     else:
         for name in done:
-            shell.print(f"Accepted the loss of {keys_lost(gone[name])} on {name}.")
+            shell.print(f"Accepted the loss of {describe_loss(gone[name])} on {name}.")
         if missing:
             shell.print(f"Not confirmed by {join_words(missing)}.")
     return exits.UNHEALTHY if missing else exits.OK
@@ -312,7 +312,7 @@ def _pause_or_resume(shell: Shell, survey: Survey, verb: str) -> int:
 
 
 def _status(shell: Shell, survey: Survey) -> int:
-    replies = ask_those(shell.connection, survey, reports.REPAIR)
+    replies = query_responding(shell.connection, survey, reports.REPAIR)
     lost, gone = corrupt_keys(replies), permanent_losses(survey)
     if shell.json:
         shell.emit(
@@ -337,7 +337,7 @@ def _status(shell: Shell, survey: Survey) -> int:
 def _row(name: str, report: reports.Repair | None, survey: Survey) -> tuple[Any, ...]:
     if report is None:
         return (name, show.text(("no response", "red")), *("–" for _ in COLUMNS[2:]))
-    scrub, keys = report["scrub"], survey.answers[name]["keys"]
+    scrub, keys = report["scrub"], survey.replies[name]["keys"]
     state = "paused" if report["paused"] else "scrubbing" if scrub["hurried"] else "on"
     share = f" ({min(100, 100 * scrub['rows'] // keys)} %)" if keys else ""
     return (

@@ -18,9 +18,9 @@ from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
     Survey,
-    ask_those,
     collect_survey,
     describe_versions,
+    query_responding,
 )
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -79,7 +79,7 @@ def status(shell: Shell) -> None:
         staged = "; ".join(map(describe_change, membership.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
         shell.print()
-    wide_open = [name for name, x in survey.answers.items() if x.get("door") == "open"]
+    wide_open = [name for name, x in survey.replies.items() if x.get("door") == "open"]
     if wide_open:
         warning = f"  No authentication on {join_words(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), warning))
@@ -136,7 +136,7 @@ def _agreement(survey: Survey, membership: Membership) -> str:
         if membership.moving:  # views normally differ while partitions move
             return f" ({len(sides)} views)"
         return f" (not all agree: {sides_text(sides)})"
-    versions = {reply["ring"]["version"] for reply in survey.answers.values()}
+    versions = {reply["ring"]["version"] for reply in survey.replies.values()}
     return "" if len(versions) < 2 else f" (not all agree: {sorted(versions)})"
 
 
@@ -157,7 +157,7 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
 def _member_row(
     survey: Survey, membership: Membership, name: str, shares: tuple[float, float]
 ) -> tuple[Any, ...]:
-    reply = survey.answers.get(name)
+    reply = survey.replies.get(name)
     state = survey.state(name)
     shown = state.upper() if state == "down" else state
     silent_s = survey.silent_s(name)
@@ -244,7 +244,7 @@ def hints(shell: Shell) -> None:
     returns, and removed once the replica has it on disk.
     """
     survey = collect_survey(shell.connection)
-    replies = ask_those(shell.connection, survey, reports.HINTS)
+    replies = query_responding(shell.connection, survey, reports.HINTS)
     total = sum(hint["count"] for reply in replies.values() for hint in reply["hints"])
     if shell.json:
         shell.emit({"hints": total, "nodes": list(replies.values()), "silent": survey.silent})
@@ -261,7 +261,7 @@ def _hint_rows(survey: Survey, replies: dict[str, reports.Hints]) -> Any:
     for name, reply in replies.items():
         for hint in reply["hints"]:
             # The holder's own view: that is what its delivery waits for.
-            state = survey.answers[name]["peers"].get(hint["home"], "down")
+            state = survey.replies[name]["peers"].get(hint["home"], "down")
             since = hint.get("oldest_wall_ms")
             yield (
                 name,

@@ -90,7 +90,7 @@ def _check(shell: Shell, settings: Settings) -> None:
         survey = collect_survey(shell.connection)
     except ConnectionError:
         return
-    if len(survey.ring.nodes) > 1 and settings.name in survey.answers:
+    if len(survey.ring.nodes) > 1 and settings.name in survey.replies:
         check_safe_to_stop(survey, settings.name)
 
 
