@@ -123,5 +123,5 @@ def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = 
         def refusals(self) -> dict[str, str]:
             return {text.partition(" ")[0]: text for text in closed}
 
-    result = assess(findings.Facts(found, Given({}, None, [])))
+    result = assess(findings.CheckInput(found, Given({}, None, [])))
     return Verdict(result.level, result.sentence, [each.what for each in result.findings])

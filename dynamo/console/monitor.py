@@ -54,15 +54,15 @@ class Monitor:
 
     def _poll(self) -> None:
         """Query all nodes and publish the result."""
-        facts = collect_all(self.connection)
-        if not facts.survey.replies:
-            raise self.connection.unreachable(map(str, facts.survey.ring.nodes.values()))
-        now_s, current = time.time(), problems(facts)
+        inputs = collect_all(self.connection)
+        if not inputs.survey.replies:
+            raise self.connection.unreachable(map(str, inputs.survey.ring.nodes.values()))
+        now_s, current = time.time(), problems(inputs)
         with self._lock:
-            self._history.record(now_s, facts.metrics)
-            self._timeline.record(now_s, facts.survey, current)
-            self._snapshot = snapshot(facts, current, self._history.latest)
-            self.survey, self._updated_s, self._error = facts.survey, now_s, ""
+            self._history.record(now_s, inputs.metrics)
+            self._timeline.record(now_s, inputs.survey, current)
+            self._snapshot = snapshot(inputs, current, self._history.latest)
+            self.survey, self._updated_s, self._error = inputs.survey, now_s, ""
 
     def _run(self) -> None:
         cpu_s = 0.0

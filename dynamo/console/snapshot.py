@@ -1,4 +1,4 @@
-"""Convert the facts and findings of `dynamo doctor` for the page. Performs no I/O."""
+"""Convert the replies and findings of `dynamo doctor` for the page. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from dynamo.admin.health import checks
-from dynamo.admin.health.findings import LEVELS, Facts, Finding
+from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.links import link_summary
@@ -32,22 +32,22 @@ class Problem:
     finding: Finding
 
 
-def problems(facts: Facts) -> list[Problem]:
+def problems(inputs: CheckInput) -> list[Problem]:
     """Return all findings, worst first."""
     result = []
-    for check, findings in checks.findings(facts).items():
+    for check, findings in checks.findings(inputs).items():
         for finding in findings:
-            nodes = tuple(name for name in finding.nodes if name in facts.survey.ring.nodes)
+            nodes = tuple(name for name in finding.nodes if name in inputs.survey.ring.nodes)
             result.append(Problem(check, nodes, finding))
     return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
 
 
 def snapshot(
-    facts: Facts, current: list[Problem], metrics: Mapping[str, Point]
+    inputs: CheckInput, current: list[Problem], metrics: Mapping[str, Point]
 ) -> dict[str, object]:
     """Return the output of `dynamo status --json`, extended with what the page draws."""
-    survey = facts.survey
-    result = status_json(survey, facts.membership, verdict(facts))
+    survey = inputs.survey
+    result = status_json(survey, inputs.membership, verdict(inputs))
     for node in result["nodes"]:
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     return result | {
@@ -56,17 +56,17 @@ def snapshot(
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.unavailable,
         "under_replicated": len(survey.partitions_below(survey.ring.n)),
-        "segments": _segments(facts),
-        "transfers": list(islice(transfer_rows(facts.transfers), TRANSFERS_MAX)),
+        "segments": _segments(inputs),
+        "transfers": list(islice(transfer_rows(inputs.transfers), TRANSFERS_MAX)),
         "matrix": _matrix(survey, current),
     }
 
 
-def _segments(facts: Facts) -> list[dict[str, object]]:
+def _segments(inputs: CheckInput) -> list[dict[str, object]]:
     """Divide the ring into segments of `count` partitions that have the same replicas."""
-    moving = set(facts.membership.moving)
+    moving = set(inputs.membership.moving)
     partitions = [
-        (owners, partition in moving) for partition, owners in enumerate(facts.survey.ring.owners)
+        (owners, partition in moving) for partition, owners in enumerate(inputs.survey.ring.owners)
     ]
     runs = sorted(Counter(partitions).items(), key=lambda run: [*map(natural_order, run[0][0])])
     return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]

@@ -23,7 +23,7 @@ from dynamo.admin import key_view
 from dynamo.admin.buckets import describe_properties
 from dynamo.admin.connection import Topology
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
-from dynamo.admin.health.findings import Facts
+from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.suggest import shell_word
@@ -791,7 +791,7 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     ],
 )
 def test_health_verdict(survey: Survey, level: str, expected: str) -> None:
-    health = verdict(Facts(survey, Membership({}, {}, [])))
+    health = verdict(CheckInput(survey, Membership({}, {}, [])))
     assert health.level == level
     assert expected in health.sentence
 
@@ -803,7 +803,7 @@ def test_network_partition_is_distinguished_from_a_newly_started_node() -> None:
     peers = {name: {"peers": cut.get(name, other)} for name in ("n1", "n2", "n3", "n4", "n5")}
     split = survey_of(**peers)
     assert split.sides() == [["n1", "n2"], ["n3", "n4", "n5"]]
-    assert "n1 n2 | n3 n4 n5" in verdict(Facts(split, Membership({}, {}, []))).sentence
+    assert "n1 n2 | n3 n4 n5" in verdict(CheckInput(split, Membership({}, {}, []))).sentence
     started = {name: {"peers": dict.fromkeys(peers, "up") | {"n4": "down"}} for name in peers}
     started["n4"] = {"peers": dict.fromkeys(peers, "up")}
     assert len(survey_of(**started).sides()) == 1

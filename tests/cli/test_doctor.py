@@ -12,7 +12,7 @@ import pytest
 from dynamo.admin.connection import Topology
 from dynamo.admin.health import checks
 from dynamo.admin.health.checks import CHECKS
-from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
@@ -73,11 +73,11 @@ def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
     }
 
 
-def facts(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
+def check_input(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> CheckInput:
     nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(NAMES, 1)}
     ring = Topology("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
     clocks = {name: clock["s"] for name, clock in replies["clocks"].items()}
-    return Facts(
+    return CheckInput(
         survey=Survey(ring, replies["status"], {}, clocks, 0.1),
         membership=Membership(replies["members"], {}, []),
         metrics=replies["metrics"],
@@ -87,7 +87,7 @@ def facts(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
     )
 
 
-def findings(given: Facts) -> dict[str, list[Finding]]:
+def findings(given: CheckInput) -> dict[str, list[Finding]]:
     """Return the findings that need an operator, by check."""
     by_check = {
         name: [finding for finding in each if not finding.transient]
@@ -97,7 +97,7 @@ def findings(given: Facts) -> dict[str, list[Finding]]:
 
 
 def test_healthy_ring_has_no_findings() -> None:
-    assert findings(facts(healthy_replies())) == {}
+    assert findings(check_input(healthy_replies())) == {}
 
 
 Replies = dict[str, dict[str, dict[str, Any]]]
@@ -211,7 +211,7 @@ def test_each_check_detects_its_problem_and_suggests_a_fix(
 ) -> None:
     replies = healthy_replies()
     break_it(replies)
-    by_check = findings(facts(replies))
+    by_check = findings(check_input(replies))
     assert what in by_check[check][0].message
     assert fix in by_check[check][0].fix
     finding = by_check[check][0]
@@ -255,8 +255,8 @@ def test_verdict_follows_the_worst_finding(
 ) -> None:
     replies = healthy_replies()
     break_it(replies)
-    given = facts(replies)
-    health = verdict(Facts(given.survey, given.membership))
+    given = check_input(replies)
+    health = verdict(CheckInput(given.survey, given.membership))
     assert (health.level, health.sentence) == (level, sentence)
     doctors = [finding for each in checks.findings(given).values() for finding in each]
     assert all(finding in doctors for finding in health.findings)
@@ -267,7 +267,7 @@ def test_down_nodes_are_reported_once() -> None:
     for name in ("n2", "n3"):
         del replies["status"][name]
         replies["status"]["n1"]["peers"][name] = "down"
-    health = verdict(facts(replies))
+    health = verdict(check_input(replies))
     assert health.sentence == (
         "n2 and n3 are down; no key can be written: 1 node is left, but a write needs 2."
     )
@@ -275,7 +275,7 @@ def test_down_nodes_are_reported_once() -> None:
 
 
 def test_ring_smaller_than_the_write_quorum_suggests_adding_nodes() -> None:
-    given = facts(healthy_replies())
+    given = check_input(healthy_replies())
     ring = given.survey.ring._replace(w=4)
     health = verdict(given._replace(survey=given.survey._replace(ring=ring)))
     assert health.sentence == "no key can be written: 3 nodes are left, but a write needs 4."
@@ -285,22 +285,22 @@ def test_ring_smaller_than_the_write_quorum_suggests_adding_nodes() -> None:
 def test_unrepairable_corruption_is_degraded_not_recovering() -> None:
     replies = healthy_replies()
     replies["status"]["n1"]["corrupt"] = 1
-    assert verdict(facts(replies)).level == "recovering"
+    assert verdict(check_input(replies)).level == "recovering"
     replies["repair"]["n1"]["lost"] = ["00"]
-    assert verdict(facts(replies)).level == "degraded"
+    assert verdict(check_input(replies)).level == "degraded"
 
 
 def test_catch_up_progress_is_reported() -> None:
     replies = healthy_replies()
     replies["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
-    given = facts(replies)
+    given = check_input(replies)
     assert verdict(given).problems == [
         "n2 may lack writes: 312 of its 614 partitions are not yet confirmed in sync with "
         "other replicas",
         "n2 is still counting its keys, in 1 partition",
     ]
     replies["status"]["n1"].update(behind={"arcs": 8, "of": 614}, counting=1)
-    assert [text[:40] for text in verdict(facts(replies)).problems] == [
+    assert [text[:40] for text in verdict(check_input(replies)).problems] == [
         "n1 and n2 may lack writes: 320 of their ",
         "n1 and n2 are still counting their keys,",
     ]
@@ -312,32 +312,32 @@ def test_removed_node_being_down_is_not_a_finding() -> None:
     kill_n3(replies)
     for member in replies["members"]["n1"]["members"]:
         member["status"] = "removed" if member["node"] == "n3" else "in"
-    assert findings(facts(replies)) == {}
+    assert findings(check_input(replies)) == {}
 
 
 def test_too_few_nodes_and_network_partitions_are_reported() -> None:
     assert (
         "N=4, but the ring has only 3 nodes"
-        in findings(facts(healthy_replies(), n=4))["copies"][0].what
+        in findings(check_input(healthy_replies(), n=4))["copies"][0].what
     )
     replies = healthy_replies()
     for one, other in (("n1", "n3"), ("n2", "n3")):
         replies["status"][one]["peers"][other] = replies["status"][other]["peers"][one] = "down"
-    assert findings(facts(replies))["nodes"][0].what == "network partition: n1 n2 | n3"
+    assert findings(check_input(replies))["nodes"][0].what == "network partition: n1 n2 | n3"
 
 
 def test_clock_skew_between_two_nodes_blames_neither() -> None:
     replies = healthy_replies()
     replies["clocks"] = {"n1": {"s": 1_000.0}, "n2": {"s": 4_600.0}}
-    (finding,) = findings(facts(replies))["clocks"]
+    (finding,) = findings(check_input(replies))["clocks"]
     assert finding.what == "the clocks of n1 and n2 are 1h 0m apart"
 
 
 def test_clock_difference_within_request_latency_is_not_skew() -> None:
     replies = healthy_replies()
     replies["clocks"]["n2"]["s"] += 1.4
-    assert "clocks" in findings(facts(replies))
-    given = facts(replies)
+    assert "clocks" in findings(check_input(replies))
+    given = check_input(replies)
     assert findings(given._replace(survey=given.survey._replace(query_s=1.0))) == {}
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dynamo.admin.connection import Topology
-from dynamo.admin.health.findings import Facts
+from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
 from dynamo.admin.membership import Membership
@@ -165,7 +165,7 @@ def survey_of(replies: Replies) -> Survey:
 
 
 def finding_texts(replies: Replies) -> list[str]:
-    return [each.what for each in speed(Facts(survey_of(replies), Membership({}, {}, [])))]
+    return [each.what for each in speed(CheckInput(survey_of(replies), Membership({}, {}, [])))]
 
 
 def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:
@@ -309,11 +309,11 @@ def test_a_link_that_is_broken_one_way_is_named() -> None:
     replies = healthy_replies(5)
     replies["n1"]["links"]["n3"][4] = replies["n3"]["links"]["n1"][4] = 9
     replies["n3"]["peers"]["n1"] = "down"
-    facts = Facts(survey_of(replies), Membership({}, {}, []))
-    (finding,) = links(facts)
+    inputs = CheckInput(survey_of(replies), Membership({}, {}, []))
+    (finding,) = links(inputs)
     assert finding.what.startswith("n1 and n3 cannot reach each other")
     replies["n1"]["links"]["n3"][4] = 0  # n3 has just started and has not yet heard from n1
-    assert not [*links(facts)]
+    assert not [*links(inputs)]
 
 
 def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
@@ -507,12 +507,12 @@ def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
     replies = healthy_replies(5)
     del replies["n5"]
     survey = survey_of(healthy_replies(5))._replace(replies=replies, probes={"n5": SILENT})
-    (finding,) = nodes(Facts(survey, Membership({}, {}, [])))
+    (finding,) = nodes(CheckInput(survey, Membership({}, {}, [])))
     assert finding.message == (
         "n5 is not responding: it is unreachable from here, but other nodes can reach it"
     )
     assert "between this machine and 127.0.0.1:5" in finding.fix
-    (finding,) = nodes(Facts(survey._replace(probes={"n5": OPEN}), Membership({}, {}, [])))
+    (finding,) = nodes(CheckInput(survey._replace(probes={"n5": OPEN}), Membership({}, {}, [])))
     assert finding.why == "other nodes can reach it, but this command timed out"
 
 

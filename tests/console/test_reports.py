@@ -15,7 +15,7 @@ from tests.support.large_ring import LargeRing, admin_of, metrics
 from tests.support.troubled_ring import Troubled
 
 
-def facts_of(ring):
+def inputs_of(ring):
     return collect_all(admin_of(ring)._connection)
 
 
@@ -59,9 +59,9 @@ def test_the_timeline_reports_each_change_once():
     ring, timeline, clock = Troubled(), Timeline(), count(0, 10)
 
     def poll():
-        facts = facts_of(ring)
+        inputs = inputs_of(ring)
         timeline.events.clear()
-        timeline.record(next(clock), facts.survey, problems(facts))
+        timeline.record(next(clock), inputs.survey, problems(inputs))
         return [event.text for event in timeline.events]
 
     assert poll() == ["Started monitoring 3 nodes"]
@@ -78,14 +78,14 @@ def test_a_brief_finding_is_one_event_and_a_harmless_one_is_none():
     ring, timeline = Troubled(), Timeline()
     for now_s, (state, hints) in enumerate([("up", {}), ("down", {"n3": 5}), ("up", {})]):
         ring.nodes["n3"].state, ring.nodes["n1"].hints = state, hints
-        facts = facts_of(ring)
-        timeline.record(now_s, facts.survey, problems(facts))
+        inputs = inputs_of(ring)
+        timeline.record(now_s, inputs.survey, problems(inputs))
     assert [(x.at, x.text) for x in timeline.events][1:] == [(1, "Briefly: n3 is down")]
 
 
 def test_a_truncated_matrix_keeps_the_node_that_is_down():
-    facts = facts_of(LargeRing(MATRIX_NODES_MAX + 1))
-    result = snapshot(facts, problems(facts), {})
+    inputs = inputs_of(LargeRing(MATRIX_NODES_MAX + 1))
+    result = snapshot(inputs, problems(inputs), {})
     assert len(result["matrix"]["nodes"]) == MATRIX_NODES_MAX
     assert result["matrix"]["rows"][0][-1] == ("down", "bad")
     assert sum(segment["count"] for segment in result["segments"]) == 1024
@@ -93,17 +93,17 @@ def test_a_truncated_matrix_keeps_the_node_that_is_down():
 
 def test_an_even_network_partition_is_not_reported_as_unwritable():
     ring = LargeRing(5)  # n5 is down
-    facts = facts_of(ring)
-    for name, answer in facts.survey.replies.items():
+    inputs = inputs_of(ring)
+    for name, answer in inputs.survey.replies.items():
         answer["peers"] |= dict.fromkeys(("n3", "n4") if name < "n3" else ("n1", "n2"), "down")
-    result = snapshot(facts, problems(facts), {})
+    result = snapshot(inputs, problems(inputs), {})
     assert result["verdict"] == "degraded"
     assert result["message"].startswith("network partition: n1 n2 | n3 n4;")
 
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
     ring = Troubled()
-    survey = facts_of(ring).survey
+    survey = inputs_of(ring).survey
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):
         keys.inspect(admin_of(ring)._connection, survey, "default", "ada", "int:1")

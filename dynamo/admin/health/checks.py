@@ -23,7 +23,7 @@ from dynamo.admin.health.findings import (
     DEGRADED,
     RECOVERING,
     WAIT_COMMAND,
-    Facts,
+    CheckInput,
     Finding,
 )
 from dynamo.admin.health.link_checks import speed
@@ -61,17 +61,17 @@ TOMBSTONE_S = 3_600
 TRANSFER_S = 600
 HINTED_EFFECT = "these writes are readable from the other replicas"
 
-CheckFunction = Callable[[Facts], Iterator[Finding]]
+CheckFunction = Callable[[CheckInput], Iterator[Finding]]
 
 
 # --- replication ----------------------------------------------------------------------------------
 
 
-def replication(facts: Facts) -> Iterator[Finding]:
-    ring = facts.survey.ring
+def replication(inputs: CheckInput) -> Iterator[Finding]:
+    ring = inputs.survey.ring
     count = len(ring.nodes)
     # The ring reply caps n at the node count; each status reports the configured value.
-    rings = [reply.get("ring", {}) for reply in facts.survey.replies.values()]
+    rings = [reply.get("ring", {}) for reply in inputs.survey.replies.values()]
     wanted = max((each.get("copies", 0) for each in rings), default=0)
     if count < max(wanted, ring.n):
         yield Finding(
@@ -86,10 +86,10 @@ def replication(facts: Facts) -> Iterator[Finding]:
             f"n cannot be changed: run {suggest.command('export')}, and import into a new "
             "ring with n = 3",
         )
-    yield from zone_placement(facts)
+    yield from zone_placement(inputs)
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
-        zones.setdefault(facts.membership.zone(name), []).append(name)
+        zones.setdefault(inputs.membership.zone(name), []).append(name)
     nowhere = zones.pop("", [])
     if zones and nowhere:
         yield Finding(
@@ -108,9 +108,9 @@ def replication(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def hints(facts: Facts) -> Iterator[Finding]:
-    now_s, old, unreachable = time.time(), {}, facts.survey.unavailable
-    for name, reply in facts.hints.items():
+def hints(inputs: CheckInput) -> Iterator[Finding]:
+    now_s, old, unreachable = time.time(), {}, inputs.survey.unavailable
+    for name, reply in inputs.hints.items():
         for hint in reply["hints"]:
             target = hint["home"]
             age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
@@ -131,7 +131,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 nodes=(name, target),
             )
     waiting = {
-        target: count for target, count in facts.survey.hints_for().items() if target not in old
+        target: count for target, count in inputs.survey.hints_for().items() if target not in old
     }
     if waiting:
         total = plural(sum(waiting.values()), "hint pending", "hints pending")
@@ -150,8 +150,8 @@ def hints(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def anti_entropy(facts: Facts) -> Iterator[Finding]:
-    unsure = [name for name, x in facts.survey.replies.items() if not x.get("ready", True)]
+def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
+    unsure = [name for name, x in inputs.survey.replies.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
@@ -161,9 +161,9 @@ def anti_entropy(facts: Facts) -> Iterator[Finding]:
             True,
             nodes=tuple(unsure),
         )
-    yield from _behind(facts.survey.replies)
-    away = facts.survey.unavailable
-    for name, reply in facts.repair.items():
+    yield from _behind(inputs.survey.replies)
+    away = inputs.survey.unavailable
+    for name, reply in inputs.repair.items():
         for peer, count in reply.get("missed", {}).items():
             yield Finding(
                 f"{name} may lack keys in {plural(count, 'partition')}: it does not count "
@@ -228,8 +228,8 @@ def _its(names: Sized) -> str:
     return "its" if len(names) == 1 else "their"
 
 
-def corruption(facts: Facts) -> Iterator[Finding]:
-    lost = {name: len(x["lost"]) for name, x in facts.repair.items() if x["lost"]}
+def corruption(inputs: CheckInput) -> Iterator[Finding]:
+    lost = {name: len(x["lost"]) for name, x in inputs.repair.items() if x["lost"]}
     for name, count in lost.items():
         yield Finding(
             f"{name} has {plural(count, 'corrupt key')} with no intact replica",
@@ -239,7 +239,7 @@ def corruption(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-    for name, reply in facts.survey.replies.items():
+    for name, reply in inputs.survey.replies.items():
         if reply.get("corrupt") and name not in lost:
             damaged = plural(reply["corrupt"], "corrupt record")
             yield Finding(
@@ -253,8 +253,8 @@ def corruption(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def losses(facts: Facts) -> Iterator[Finding]:
-    for name, reply in facts.survey.replies.items():
+def losses(inputs: CheckInput) -> Iterator[Finding]:
+    for name, reply in inputs.survey.replies.items():
         if gone := permanent_loss(reply):
             yield Finding(
                 f"the disk of {name} has lost {describe_loss(gone)}, and no other node has them",
@@ -275,11 +275,11 @@ def losses(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def tombstones(facts: Facts) -> Iterator[Finding]:
-    keys, since_ms, kept = facts.survey.tombstones()
+def tombstones(inputs: CheckInput) -> Iterator[Finding]:
+    keys, since_ms, kept = inputs.survey.tombstones()
     age_s = time.time() - since_ms / 1000
     if keys and kept and age_s > TOMBSTONE_S:
-        gone = [name for name in kept if name in facts.survey.unavailable]
+        gone = [name for name in kept if name in inputs.survey.unavailable]
         yield Finding(
             f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{duration_text(age_s)}: {'; '.join(kept.values())}",
@@ -290,8 +290,8 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def quarantined_keys(facts: Facts) -> Iterator[Finding]:
-    for name, (count, _) in facts.survey.set_aside.items():
+def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
+    for name, (count, _) in inputs.survey.set_aside.items():
         yield Finding(
             f"{describe_quarantine(name, count)}: it missed a tombstone purge, so it cannot "
             "distinguish live keys from deleted ones",
@@ -308,8 +308,8 @@ def _bring_back(away: list[str]) -> str:
     return f"bring {join_words(away)} back, or: {suggest.command('cluster remove', away[0])}"
 
 
-def transfers(facts: Facts) -> Iterator[Finding]:
-    for name, reply in facts.transfers.items():
+def transfers(inputs: CheckInput) -> Iterator[Finding]:
+    for name, reply in inputs.transfers.items():
         stuck = [
             item
             for item in reply.get("transfers", ())
@@ -329,8 +329,8 @@ def transfers(facts: Facts) -> Iterator[Finding]:
 # --- machines -------------------------------------------------------------------------------------
 
 
-def disks(facts: Facts) -> Iterator[Finding]:
-    for name, error in facts.survey.directory_errors.items():
+def disks(inputs: CheckInput) -> Iterator[Finding]:
+    for name, error in inputs.survey.directory_errors.items():
         yield Finding(
             f"{name} is rejecting writes: {error}",
             f"make the directory available again and restart {name}; with an empty directory, it "
@@ -338,7 +338,7 @@ def disks(facts: Facts) -> Iterator[Finding]:
             level=DEGRADED,
             nodes=(name,),
         )
-    for name in facts.survey.disk_full:
+    for name in inputs.survey.disk_full:
         yield Finding(
             f"{name} is rejecting writes: its disk is full",
             f"free disk space on {name}, and writes resume immediately; or move data off "
@@ -348,11 +348,11 @@ def disks(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-    for name in facts.metrics:
-        if name in facts.survey.disk_full:
+    for name in inputs.metrics:
+        if name in inputs.survey.disk_full:
             continue
-        free = facts.metric(name, "dynamo_disk_free_bytes")
-        whole = facts.metric(name, "dynamo_disk_size_bytes")
+        free = inputs.metric(name, "dynamo_disk_free_bytes")
+        whole = inputs.metric(name, "dynamo_disk_size_bytes")
         if free is not None and whole and free < DISK_FREE_MIN * whole:
             yield Finding(
                 f"{name} has {100 * free / whole:.0f} % of its disk left ({size_text(int(free))}), "
@@ -363,10 +363,10 @@ def disks(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def descriptors(facts: Facts) -> Iterator[Finding]:
-    for name in facts.metrics:
-        limit = facts.metric(name, "process_max_fds") or 0
-        used = facts.metric(name, "process_open_fds") or 0
+def descriptors(inputs: CheckInput) -> Iterator[Finding]:
+    for name in inputs.metrics:
+        limit = inputs.metric(name, "process_max_fds") or 0
+        used = inputs.metric(name, "process_open_fds") or 0
         if 0 < limit < DESCRIPTORS_MIN or used > DESCRIPTORS_USED_MAX * limit > 0:
             yield Finding(
                 f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
@@ -376,8 +376,8 @@ def descriptors(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def large_groups(facts: Facts) -> Iterator[Finding]:
-    reported = [group for reply in facts.groups.values() for group in reply["groups"]]
+def large_groups(inputs: CheckInput) -> Iterator[Finding]:
+    reported = [group for reply in inputs.groups.values() for group in reply["groups"]]
     rows: dict[tuple[str, str, int], int] = {}
     for group in sorted(reported, key=lambda group: -group["rows"]):
         rows.setdefault((group["bucket"], group["group"], group["arc"]), group["rows"])
@@ -429,6 +429,6 @@ CHECKS = (
 )
 
 
-def findings(facts: Facts) -> dict[str, list[Finding]]:
+def findings(inputs: CheckInput) -> dict[str, list[Finding]]:
     """Run all checks and return their findings by check name."""
-    return {check.name: list(check.run(facts)) for check in CHECKS}
+    return {check.name: list(check.run(inputs)) for check in CHECKS}

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.health.findings import Facts
+from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.survey import Survey, collect_survey, query_responding
 from dynamo.client.errors import AccessDenied
@@ -16,7 +16,7 @@ PROBE_TIMEOUT_S = 0.5  # TCP probe timeout for a node that did not respond
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 
-def collect_basic(connection: AdminConnection) -> Facts:
+def collect_basic(connection: AdminConnection) -> CheckInput:
     """Collect the replies that `status` and `health` need."""
     survey = collect_survey(connection)
     if silent := {name: survey.ring.nodes[name] for name in survey.silent}:
@@ -25,17 +25,17 @@ def collect_basic(connection: AdminConnection) -> Facts:
                 silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
             )
         )
-    facts = Facts(survey, fetch_membership(connection, survey))
+    inputs = CheckInput(survey, fetch_membership(connection, survey))
     if any(reply.get("corrupt") for reply in survey.replies.values()):
         # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=query_supported(connection, survey, reports.REPAIR))
-    return facts
+        return inputs._replace(repair=query_supported(connection, survey, reports.REPAIR))
+    return inputs
 
 
-def collect_all(connection: AdminConnection) -> Facts:
+def collect_all(connection: AdminConnection) -> CheckInput:
     """Collect the input of every check."""
-    facts = collect_basic(connection)
-    survey = facts.survey
+    inputs = collect_basic(connection)
+    survey = inputs.survey
     # In parallel, so that a node that fails after the survey costs one timeout rather than five.
     with ThreadPoolExecutor(max(1, SOCKETS_MAX // len(survey.ring.nodes))) as pool:
         metrics = pool.submit(query_supported, connection, survey, reports.METRICS)
@@ -43,9 +43,9 @@ def collect_all(connection: AdminConnection) -> Facts:
         transfers = pool.submit(query_supported, connection, survey, reports.TRANSFERS)
         groups = pool.submit(_large_groups, connection, survey)
         repair = pool.submit(
-            lambda: facts.repair or query_supported(connection, survey, reports.REPAIR)
+            lambda: inputs.repair or query_supported(connection, survey, reports.REPAIR)
         )
-    return facts._replace(
+    return inputs._replace(
         metrics=metrics.result(),
         repair=repair.result(),
         hints=hints.result(),

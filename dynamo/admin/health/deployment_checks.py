@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dynamo.admin import suggest
-from dynamo.admin.health.findings import CRITICAL, DEGRADED, Facts, Finding
+from dynamo.admin.health.findings import CRITICAL, DEGRADED, CheckInput, Finding
 from dynamo.client.formatting import join_words, natural_order, plural
 
 SEEDS_SHOWN = 3
 
 
-def bootstrap(facts: Facts) -> Iterator[Finding]:
+def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
-    replies = facts.survey.replies
+    replies = inputs.survey.replies
     if foreign := {name for reply in replies.values() for name in reply.get("foreign", ())}:
         rejected = tuple(sorted(foreign, key=natural_order))
         yield Finding(
@@ -29,7 +29,7 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
     for name in [name for name, reply in replies.items() if reply.get("sole_founder")]:
         others = [
             member["peer"]
-            for other, member in facts.membership.members.items()
+            for other, member in inputs.membership.members.items()
             if other != name and member["status"] == "in"
         ]
         if others:
@@ -45,10 +45,10 @@ def bootstrap(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def ignored_settings(facts: Facts) -> Iterator[Finding]:
+def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:
     """Report configured values that the ring's stored settings override."""
     nodes: dict[tuple[str, int, int], list[str]] = {}
-    for node, reply in facts.survey.replies.items():
+    for node, reply in inputs.survey.replies.items():
         for name, value in reply.get("ignored_settings", {}).items():
             nodes.setdefault((name, value, reply["settings"][name]), []).append(node)
     for (name, value, stored), names in nodes.items():
@@ -63,9 +63,9 @@ def ignored_settings(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def zones(facts: Facts) -> Iterator[Finding]:
+def zones(inputs: CheckInput) -> Iterator[Finding]:
     """Report replicas that were placed before their nodes' zones were set."""
-    ring, membership = facts.survey.ring, facts.membership
+    ring, membership = inputs.survey.ring, inputs.membership
     zone = {name: membership.zone(name) for name in ring.nodes}
     if membership.moving or membership.running or not all(zone.values()):
         return

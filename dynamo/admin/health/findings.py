@@ -1,4 +1,4 @@
-"""The input (`Facts`) and output (`Finding`) of health checks."""
+"""The input (`CheckInput`) and output (`Finding`) of health checks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Finding(NamedTuple):
         return fields | {"level": self.level, "passes": self.transient, "nodes": [*self.nodes]}
 
 
-class Facts(NamedTuple):
+class CheckInput(NamedTuple):
     """Replies by node name. A field is empty if that query was not made."""
 
     survey: Survey

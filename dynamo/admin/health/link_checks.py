@@ -20,7 +20,7 @@ from itertools import islice
 from statistics import fmean, median_low
 
 from dynamo.admin import suggest
-from dynamo.admin.health.findings import DEGRADED, Facts, Finding
+from dynamo.admin.health.findings import DEGRADED, CheckInput, Finding
 from dynamo.admin.survey import Survey
 from dynamo.core.base import reports
 
@@ -78,9 +78,9 @@ def _usable_stats(survey: Survey, one: str, other: str) -> ProbeStats | None:
     )
 
 
-def speed(facts: Facts) -> Iterator[Finding]:
+def speed(inputs: CheckInput) -> Iterator[Finding]:
     """Nodes and links that are slow or lose messages."""
-    survey = facts.survey
+    survey = inputs.survey
     names = [*survey.replies]
     asking = min(len(names) - 1, OBSERVERS_MAX)
     columns = {}

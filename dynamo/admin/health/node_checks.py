@@ -14,7 +14,7 @@ from dynamo.admin.health.findings import (
     HEALTHY,
     RECOVERING,
     WAIT_COMMAND,
-    Facts,
+    CheckInput,
     Finding,
 )
 from dynamo.admin.health.link_checks import is_one_way
@@ -39,9 +39,9 @@ PROBE_CAUSES = {
 SHARED_SETTINGS = ("n", "r", "w", "partitions")
 
 
-def availability(facts: Facts) -> Iterator[Finding]:
+def availability(inputs: CheckInput) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need."""
-    survey = facts.survey
+    survey = inputs.survey
     away, live = survey.unavailable, len(survey.ring.nodes) - len(survey.unavailable)
     if len(sides := survey.sides()) > 1:
         # Without a majority side, most nodes consider every node down, but each side may write.
@@ -183,8 +183,8 @@ def _quorum_fix(survey: Survey) -> str:
     return f"{first}dynamo node start -c FILE for {join_words(away)}, then {wait}"
 
 
-def nodes(facts: Facts) -> Iterator[Finding]:
-    survey = facts.survey
+def nodes(inputs: CheckInput) -> Iterator[Finding]:
+    survey = inputs.survey
     sides, locked_out = survey.sides(), survey.locked_out
     if len(sides) > 1:
         yield Finding(
@@ -200,7 +200,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         if (state == "up" and responds) or (len(sides) > 1 and responds):
             continue
         level = DEGRADED if state == "down" or not responds else RECOVERING
-        goes = facts.membership.transition(name) in GONE  # expected once its partitions have moved
+        goes = inputs.membership.transition(name) in GONE  # expected once its partitions have moved
         fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
             fix = (
@@ -236,8 +236,8 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def links(facts: Facts) -> Iterator[Finding]:
-    survey = facts.survey
+def links(inputs: CheckInput) -> Iterator[Finding]:
+    survey = inputs.survey
     for side in survey.sides():
         up = [name for name in side if survey.state(name) == "up"]
         for one, other in combinations(up, 2):
@@ -253,10 +253,10 @@ def links(facts: Facts) -> Iterator[Finding]:
                 )
 
 
-def duplicate_names(facts: Facts) -> Iterator[Finding]:
-    for duplicate in facts.survey.duplicates():
-        if duplicate.name in facts.survey.unavailable and _refused_settings(
-            facts.survey, duplicate.name
+def duplicate_names(inputs: CheckInput) -> Iterator[Finding]:
+    for duplicate in inputs.survey.duplicates():
+        if duplicate.name in inputs.survey.unavailable and _refused_settings(
+            inputs.survey, duplicate.name
         ):
             continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
@@ -268,8 +268,8 @@ def duplicate_names(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def directories(facts: Facts) -> Iterator[Finding]:
-    for name in facts.survey.began_empty:
+def directories(inputs: CheckInput) -> Iterator[Finding]:
+    for name in inputs.survey.began_empty:
         yield Finding(
             f"{name} {STARTED_EMPTY}",
             STARTED_EMPTY_FIX,
@@ -278,8 +278,8 @@ def directories(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def requests(facts: Facts) -> Iterator[Finding]:
-    drained = [name for name, reply in facts.survey.replies.items() if reply.get("draining")]
+def requests(inputs: CheckInput) -> Iterator[Finding]:
+    drained = [name for name, reply in inputs.survey.replies.items() if reply.get("draining")]
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
@@ -288,7 +288,7 @@ def requests(facts: Facts) -> Iterator[Finding]:
             RECOVERING,
             nodes=(name,),
         )
-    for name, text in facts.membership.refusals().items():
+    for name, text in inputs.membership.refusals().items():
         if name not in drained:
             yield Finding(
                 text,
@@ -299,27 +299,27 @@ def requests(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def changes(facts: Facts) -> Iterator[Finding]:
-    running = facts.membership.running
+def changes(inputs: CheckInput) -> Iterator[Finding]:
+    running = inputs.membership.running
     fix = (
         f"{suggest.command('tasks', running[0]['task'], wait=True)}, or "
         f"{suggest.command('transfers')}"
         if running
         else suggest.from_node(WAIT_COMMAND)
     )
-    for text in facts.membership.changes():
+    for text in inputs.membership.changes():
         yield Finding(
             text,
             fix,
             "all keys are readable and writable",
             CHANGING,
             True,
-            nodes=facts.membership.changing_nodes(),
+            nodes=inputs.membership.changing_nodes(),
         )
 
 
-def authentication(facts: Facts) -> Iterator[Finding]:
-    wide_open = [name for name, x in facts.survey.replies.items() if x.get("door") == "open"]
+def authentication(inputs: CheckInput) -> Iterator[Finding]:
+    wide_open = [name for name, x in inputs.survey.replies.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
             f"{join_words(wide_open)} can be reached from other machines without authentication: "
@@ -330,8 +330,8 @@ def authentication(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def versions(facts: Facts) -> Iterator[Finding]:
-    runs = facts.survey.versions()
+def versions(inputs: CheckInput) -> Iterator[Finding]:
+    runs = inputs.survey.versions()
     if len(runs) > 1:
         summary = "; ".join(f"{join_words(names)}: {version}" for version, names in runs.items())
         yield Finding(
@@ -342,9 +342,9 @@ def versions(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def settings(facts: Facts) -> Iterator[Finding]:
+def settings(inputs: CheckInput) -> Iterator[Finding]:
     nodes_by_value: dict[str, dict[Any, list[str]]] = {}
-    for node, reply in facts.survey.replies.items():
+    for node, reply in inputs.survey.replies.items():
         here = reply.get("settings")  # older versions do not report them
         for name, value in ({**here, "durability": reply["durability"]} if here else {}).items():
             nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)
@@ -379,8 +379,8 @@ def settings(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def clocks(facts: Facts) -> Iterator[Finding]:
-    survey = facts.survey
+def clocks(inputs: CheckInput) -> Iterator[Finding]:
+    survey = inputs.survey
     ahead = survey.clocks
     if len(ahead) < 2:
         return

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.collect import collect_basic
-from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, Facts
+from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
 
@@ -56,7 +56,7 @@ def health_report(health: Verdict) -> HealthReport:
 
 def await_health(
     connection: AdminConnection, wait_s: float, progress: ProgressCallback
-) -> tuple[Facts, Verdict]:
+) -> tuple[CheckInput, Verdict]:
     """Poll until the ring is healthy or `wait_s` seconds pass, and return the last result.
 
     An unreachable ring is an error only in the last poll. `progress` receives the reason for
@@ -64,18 +64,18 @@ def await_health(
     """
     deadline = time.monotonic() + wait_s
 
-    def poll() -> tuple[Facts, Verdict] | None:
+    def poll() -> tuple[CheckInput, Verdict] | None:
         is_last = time.monotonic() + POLL_S >= deadline
         try:
-            facts = collect_basic(connection)
+            inputs = collect_basic(connection)
         except ConnectionError:
             if is_last:
                 raise
             reason = "no node can be reached yet"
         else:
-            health = verdict(facts)
+            health = verdict(inputs)
             if health.level == HEALTHY or is_last:
-                return facts, health
+                return inputs, health
             reason = _reason(health)
         progress(ProgressReport(reason, 0, None))
         return None

@@ -15,7 +15,7 @@ from dynamo.admin.health.findings import (
     HEALTHY,
     LEVELS,
     RECOVERING,
-    Facts,
+    CheckInput,
     Finding,
 )
 from dynamo.admin.health.node_checks import absence_cause, describe_absence, describe_unavailable
@@ -35,15 +35,17 @@ class Verdict(NamedTuple):
         return self.findings[0].fix if self.findings else ""
 
 
-def verdict(facts: Facts) -> Verdict:
+def verdict(inputs: CheckInput) -> Verdict:
     """Determine the ring's health and its effect on reads and writes."""
-    ranked = [each for check in findings(facts).values() for each in check if each.level != HEALTHY]
+    ranked = [
+        each for check in findings(inputs).values() for each in check if each.level != HEALTHY
+    ]
     ranked.sort(key=lambda each: -LEVELS.index(each.level))
     if not ranked:
-        count = len(facts.survey.ring.nodes)
+        count = len(inputs.survey.ring.nodes)
         every = "the node is" if count == 1 else f"all {count} nodes are"
         return Verdict(HEALTHY, f"{every} up, with no pending hints.", ranked, [])
-    survey, worst = facts.survey, ranked[0]
+    survey, worst = inputs.survey, ranked[0]
     what = f"{worst.what}: {worst.why}" if worst.why else worst.what
     text = f"{what}; {worst.effect}." if worst.effect else f"{what}."
     if worst.level == CHANGING:

@@ -6,7 +6,7 @@ from typing import Any
 
 from dynamo.admin.health.checks import CHECKS, findings
 from dynamo.admin.health.collect import collect_all
-from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import plural
@@ -25,8 +25,8 @@ def doctor(shell: Shell) -> int:
     with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
     reachable.
     """
-    facts = collect_all(shell.connection)
-    by_check = findings(facts)
+    inputs = collect_all(shell.connection)
+    by_check = findings(inputs)
     problems = [finding for each in by_check.values() for finding in each if not finding.transient]
     if shell.json:
         by_transience: dict[bool, list[dict[str, Any]]] = {False: [], True: []}
@@ -35,13 +35,13 @@ def doctor(shell: Shell) -> int:
                 by_transience[finding.transient].append({"check": name, **finding.as_json()})
         checks = [check.name for check in CHECKS]
         head = {"findings": by_transience[False], "passing": by_transience[True]}
-        shell.emit(head | {"checks": checks, "silent": facts.survey.silent})
+        shell.emit(head | {"checks": checks, "silent": inputs.survey.silent})
     else:
-        _print(shell, facts, by_check)
+        _print(shell, inputs, by_check)
     return exits.UNHEALTHY if problems else exits.OK
 
 
-def _print(shell: Shell, facts: Facts, by_check: dict[str, list[Finding]]) -> None:
+def _print(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]]) -> None:
     from rich.table import Table
 
     grid = Table.grid(padding=(0, 2, 0, 0))
@@ -59,9 +59,9 @@ def _print(shell: Shell, facts: Facts, by_check: dict[str, list[Finding]]) -> No
     shell.print(grid)
     shell.print()
     count = sum(not finding.transient for each in by_check.values() for finding in each)
-    nodes = facts.survey.ring.nodes
+    nodes = inputs.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
-    if facts.survey.silent:
-        responding = len(facts.survey.replies)
+    if inputs.survey.silent:
+        responding = len(inputs.survey.replies)
         text += f" {responding} of {len(nodes)} nodes responded; the others were not checked."
     shell.print(show.text(text))

@@ -40,11 +40,11 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
         raise click.UsageError("--watch cannot be used with --wait or --json")
     if watch:
         _watch(shell)
-    facts, result = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
+    inputs, result = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
     if shell.json:
         shell.emit(
             {"healthy": result.level == HEALTHY}
-            | status_json(facts.survey, facts.membership, result)
+            | status_json(inputs.survey, inputs.membership, result)
         )
     else:
         print_verdict(shell, result, result.fix)

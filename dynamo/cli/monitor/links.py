@@ -10,7 +10,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import check_member
-from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.admin.health.link_checks import OUTLIER_FACTOR, SLOW_MS, probe_stats, speed
 from dynamo.admin.health.node_checks import describe_unavailable
 from dynamo.admin.health.node_checks import links as cuts
@@ -59,8 +59,8 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     survey = collect_survey(shell.connection)
     for name in nodes:
         check_member(survey.ring.nodes, name)
-    facts = Facts(survey, Membership({}, None, []))
-    findings = [*cuts(facts), *speed(facts)]
+    inputs = CheckInput(survey, Membership({}, None, []))
+    findings = [*cuts(inputs), *speed(inputs)]
     if shell.json:
         shell.emit(_as_json(survey, findings))
         return

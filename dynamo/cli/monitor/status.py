@@ -55,8 +55,8 @@ def status(shell: Shell) -> None:
 
     Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
     """
-    facts = collect_basic(shell.connection)
-    survey, membership, health = facts.survey, facts.membership, verdict(facts)
+    inputs = collect_basic(shell.connection)
+    survey, membership, health = inputs.survey, inputs.membership, verdict(inputs)
     if shell.json:
         shell.emit(status_json(survey, membership, health))
         return
@@ -67,7 +67,7 @@ def status(shell: Shell) -> None:
     if len(survey.versions()) > 1:
         shell.print(show.text(("Versions differ", "bold"), f": {describe_versions(survey)}."))
         shell.print()
-    for finding in settings(facts):
+    for finding in settings(inputs):
         if finding.level == HEALTHY:
             shell.print(show.text(f"{finding.what}: {finding.effect}."))
             shell.print()
