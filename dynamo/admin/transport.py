@@ -101,9 +101,11 @@ class AdminTransport:
     ) -> dict[str, Any]:
         """Return the STATUS of each node that responds within `timeout` seconds. Raises Denied.
 
-        See `dynamo.core.admin.inspection` for the queries, and `ask` for `enough`.
+        See `dynamo.core.admin.inspection` for the queries, and `request` for `enough`.
         """
-        return self._json(self.ask(nodes, m.Status(REQ, _ms(timeout), str(what)), timeout, enough))
+        return self._json(
+            self.request(nodes, m.Status(REQ, _ms(timeout), str(what)), timeout, enough)
+        )
 
     def status_each(
         self,
@@ -146,7 +148,7 @@ class AdminTransport:
         was no response within `timeout` seconds, so the change may have been applied.
         """
         message = m.Change(REQ, _ms(timeout), str(verb), msgspec.json.encode(body))
-        reply = self.ask({"": address}, message, timeout).get("")
+        reply = self.request({"": address}, message, timeout).get("")
         if reply is None:
             return None
         if isinstance(reply, m.Failed) and reply.code == DENIED:
@@ -159,7 +161,7 @@ class AdminTransport:
     def backup(self, address: Address, into: str, timeout: float) -> tuple[reports.Backup, str]:
         """Ask one node to back itself up to a directory. On failure, return {} and the error."""
         empty = cast(reports.Backup, {})
-        reply = self.ask({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
+        reply = self.request({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
         if reply is None:
             return empty, f"no response within {timeout:g} s; the backup may still complete"
         if not isinstance(reply, m.StatusIs):
@@ -176,11 +178,11 @@ class AdminTransport:
             self.pin.tag = next((response.tag for response in responses.values()), b"")
         return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
 
-    def knock(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
+    def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
         return knock({name: str(address) for name, address in nodes.items()}, timeout)
 
-    def ask(
+    def request(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
     ) -> dict[str, Any]:
         """Send `message` to all nodes in parallel and collect responses for `timeout` seconds.

@@ -479,7 +479,7 @@ def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
     ring, run = show("n1", "n2", "n3")
     ring.nodes["n3"].state = "down"
     assert "n3 is down; all keys" in " ".join(run("status").split()), "no cause is known yet"
-    ring.knocks["n3"] = knock
+    ring.probes["n3"] = knock
     for argv in (["status"], ["health"]):
         text = " ".join(run(*argv, code=exits.UNHEALTHY if argv == ["health"] else 0).split())
         assert f"n3 is down: {why}" in text
@@ -491,7 +491,7 @@ def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
 def test_each_down_node_has_its_own_reason(show: Show) -> None:
     ring, run = show("n1", "n2", "n3", "n4", "n5")
     ring.nodes["n4"].state = ring.nodes["n5"].state = "down"
-    ring.knocks = {"n4": OPEN, "n5": SILENT}
+    ring.probes = {"n4": OPEN, "n5": SILENT}
     output = json.loads(run("status", "--json"))
     assert [text[:30] for text in output["problems"][:2]] == [
         "n4: its port is open, but the ",

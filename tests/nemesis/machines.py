@@ -265,7 +265,7 @@ class Machines(Ring):
 
     def owners(self) -> list[tuple[str, ...]]:
         """Return the replicas of each partition, according to the most up-to-date node."""
-        answers = self._transport.ask(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
+        answers = self._transport.request(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
         return latest_owners(list(answers.values()))
 
     @staticmethod

@@ -56,7 +56,7 @@ class FakeRing:
         self.refusal: dict[str, str] | None = None
         self.silent = False  # if set, changes are recorded but get no response
         self.transfers: dict[str, list[dict[str, Any]]] = {}
-        self.knocks: dict[str, str] = {}  # the result of a connection attempt, per down node
+        self.probes: dict[str, str] = {}  # the result of a connection attempt, per down node
         self.done: list[tuple[str, str, dict[str, Any]]] = []  # received changes: node, verb, body
 
     def members(self) -> dict[str, tuple[str, int]]:
@@ -85,8 +85,8 @@ class FakeRing:
             if self.nodes[name].state != "down"
         }
 
-    def knock(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
-        return {name: word for name, word in self.knocks.items() if name in nodes}
+    def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
+        return {name: word for name, word in self.probes.items() if name in nodes}
 
     def change(
         self, address: Address, verb: str, body: Mapping[str, Any], timeout: float

@@ -59,7 +59,7 @@ def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict
 
 def owners(ring: Ring) -> list[tuple[str, ...]]:
     """Return the replicas of each partition, according to the most up-to-date node."""
-    answers = ring._transport.ask(ring._addresses(ring.nodes), m.Ring(REQ, 10_000, 0), 10.0)
+    answers = ring._transport.request(ring._addresses(ring.nodes), m.Ring(REQ, 10_000, 0), 10.0)
     return latest_owners(list(answers.values()))
 
 

@@ -21,7 +21,7 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
     survey = collect_survey(connection)
     if silent := {name: survey.ring.nodes[name] for name in survey.silent}:
         survey = survey._replace(
-            probes=connection.transport.knock(
+            probes=connection.transport.probe(
                 silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
             )
         )
