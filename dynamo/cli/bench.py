@@ -98,7 +98,7 @@ def bench(
     except (ValueError, OSError, DataFileError) as error:
         raise click.UsageError(str(error)) from None
     for warning in workload.warnings:
-        shell.say(escaped(warning))
+        shell.notify(escaped(warning))
     settings = replace(settings, log=str(out / oplog.FOLDER) if out else "")
     try:
         if url := shell.url or os.environ.get("DYNAMO_URL"):
@@ -111,11 +111,11 @@ def bench(
     if shell.json:
         shell.emit(result)
     else:
-        shell.say("")
+        shell.notify("")
         benchview.print_report(report)
     if out:
         page.save(result, out)
-        shell.say(f"Report: {page.write([(result, report, plots.of_run(result))], out)[0]}")
+        shell.notify(f"Report: {page.write([(result, report, plots.of_run(result))], out)[0]}")
     return EXITS[result["verdict"]]
 
 
@@ -173,7 +173,7 @@ def _workload(name: str, keys: int | None, size: str | None) -> Workload:
 
 def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings) -> Json:
     about = "a temporary ring of 3 nodes on this machine, with production defaults"
-    shell.say(f"Neither --url nor DYNAMO_URL is set. Starting {about}.")
+    shell.notify(f"Neither --url nor DYNAMO_URL is set. Starting {about}.")
     with Stops() as stops, ExitStack() as stack:
         with stops.held():
             ring = stack.enter_context(dynamo.local(nodes=3, **PRODUCTION))
@@ -194,9 +194,9 @@ def _on_existing_ring(
     first = "use" if workload.adds else f"load {workload.count:,} keys into"
     then = load if settings.rate else "raise the rate until the ring misses the goal"
     plan = f"This will {first} the new bucket {benchmark.bucket} of {about}, then {then}."
-    shell.say(escaped(plan))
+    shell.notify(escaped(plan))
     if workload.groups:
-        shell.say(
+        shell.notify(
             "This workload writes to ordered groups. After a ring's first write to a group, it "
             "cannot be downgraded below 0.4.0, even once the keys are deleted."
         )

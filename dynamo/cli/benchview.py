@@ -38,7 +38,7 @@ def print_report(report: Report) -> None:
 @contextmanager
 def progress(silent: bool) -> Iterator[Progress]:
     """Show a bar on a terminal. In a pipe, print each new activity and periodic updates."""
-    if not silent and show.lively(sys.stderr):
+    if not silent and show.is_interactive(sys.stderr):
         label = bars.TextColumn("{task.description}", markup=False)
         columns = bars.BarColumn(bar_width=30), bars.TaskProgressColumn(), label
         with bars.Progress(*columns, console=show.console(stderr=True), transient=True) as bar:

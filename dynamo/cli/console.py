@@ -65,7 +65,7 @@ def announce_and_wait(shell: Shell, link: str) -> None:
     """Print the console's link, and return on Ctrl-C or SIGTERM."""
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):
-        shell.say("Open this link in a browser. Press Ctrl-C to stop.")
+        shell.notify("Open this link in a browser. Press Ctrl-C to stop.")
         if shell.json:
             shell.emit({"url": link})
         else:

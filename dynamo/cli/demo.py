@@ -84,10 +84,10 @@ def demo(
     loaded = load(records)
     if web:
         os.environ.pop("DYNAMO_KEY", None)  # the demo's ring has no authentication
-        shell.say("Starting five nodes ...")
+        shell.notify("Starting five nodes ...")
         wait = partial(announce_and_wait, shell)
         passed, summary = run.web(loaded, path, _program(), port or 0, wait)
-        shell.say(summary)
+        shell.notify(summary)
         return exits.OK if passed else exits.FAILED
     if script or shell.json or not _terminal():
         timeout = CONVERGE_S if shell.timeout is None else shell.timeout

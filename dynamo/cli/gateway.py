@@ -89,9 +89,11 @@ def gateway(
     with listen(host, port) as listener, suppress(KeyboardInterrupt):
         _check_ring(shell, tokens)
         if not tls and not is_loopback(host):
-            shell.say("Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
+            shell.notify(
+                "Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy."
+            )
         url = url_of(listener, "https" if tls else "http")
-        shell.say(f"The API is described at {url}/openapi.json. Press Ctrl-C to stop.")
+        shell.notify(f"The API is described at {url}/openapi.json. Press Ctrl-C to stop.")
         if shell.json:
             shell.emit({"url": url, "workers": workers})
         else:
@@ -140,7 +142,9 @@ def _check_ring(shell: Shell, tokens: Tokens | None) -> None:
             with shell.connection.client(key=key) as client:
                 client.ping()
         except AccessDenied as error:
-            shell.say(f"Warning: {key or 'the access key'}: {error}")
+            shell.notify(f"Warning: {key or 'the access key'}: {error}")
         except (ConnectionFailed, OperationError) as error:
-            shell.say(f"Warning: {error}. Requests fail with status 503 until the ring responds.")
+            shell.notify(
+                f"Warning: {error}. Requests fail with status 503 until the ring responds."
+            )
             return

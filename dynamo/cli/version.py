@@ -75,6 +75,6 @@ def _ring(shell: Shell) -> Survey | None:
     except ConnectionFailed:
         return None
     except Denied as error:
-        shell.say(f"Could not read the node versions: {error}")
+        shell.notify(f"Could not read the node versions: {error}")
         return None
     return Survey(ring, {name: replies[name] for name in ring.nodes if name in replies})

@@ -162,7 +162,7 @@ def list_(shell: Shell, with_data: bool = False) -> None:
         return
     if not buckets:
         shell.print("No bucket has properties: all use the ring defaults.")
-        shell.say("Add --all to list the buckets that hold data.")
+        shell.notify("Add --all to list the buckets that hold data.")
         return
     rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
@@ -248,7 +248,7 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
             )
     except KeyboardInterrupt:
         deleted = plural(bar.done, "key")
-        shell.say(f"Stopped after deleting at least {deleted}. To finish:\n  {repeat_command()}")
+        shell.notify(f"Stopped after deleting at least {deleted}. To finish:\n  {repeat_command()}")
         raise
     if shell.json:
         shell.emit({"bucket": name, "deleted": count})

@@ -129,9 +129,9 @@ def _end_scan(
         )
         return
     if text := _describe_skipped(walk.missing):
-        shell.say(text)
+        shell.notify(text)
     if complete:
-        shell.say(f"{plural(listing.count, 'key')}, scan complete.")
+        shell.notify(f"{plural(listing.count, 'key')}, scan complete.")
     else:
         words = [suggest.key(prefix)] if prefix else []
         _print_command(
@@ -143,7 +143,7 @@ def _end_scan(
 
 def _print_command(shell: Shell, text: str, line: str) -> None:
     """Print a message and a command to stderr, leaving the command unwrapped for copying."""
-    shell.say(text)
+    shell.notify(text)
     if not shell.json:
         print(f"  {line}", file=sys.stderr, flush=True)
 
@@ -206,11 +206,11 @@ def export(
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
     with job.open_file(Path(file), restart) as output:
         if totals.resumed:
-            shell.say(f"{output.partial} already has {plural(totals.resumed, 'key')}; resuming.")
+            shell.notify(f"{output.partial} already has {plural(totals.resumed, 'key')}; resuming.")
         try:
             walk = _run_export(shell, job, output.write, partial_command)
         except BaseException as error:
-            shell.say(
+            shell.notify(
                 f"{plural(totals.keys, 'key')} so far, in {output.partial}. Run the same command "
                 "to resume."
             )
@@ -219,7 +219,7 @@ def export(
             raise
     _end_export(shell, totals, file, walk)
     if job.scope.allows_partial and totals.resumed:
-        shell.say(
+        shell.notify(
             "Part of this file comes from an earlier run, which may have skipped other nodes."
         )
     return exits.OK
@@ -234,7 +234,7 @@ def _run_export(
 
     def on_stall(error: DynamoError) -> None:
         error.hint = None
-        shell.say(f"{error}. Retrying for up to {STALL_S:g} s.")
+        shell.notify(f"{error}. Retrying for up to {STALL_S:g} s.")
         if partial_command and isinstance(error, ScanUnavailable):
             _print_command(
                 shell, "To export from the available nodes without waiting:", partial_command
@@ -271,6 +271,6 @@ def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: Walk) -> No
         return
     siblings = f" with {totals.siblings:,} values" if totals.siblings != totals.keys else ""
     where = f" in {escaped(file)}" if file else ""
-    shell.say(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
+    shell.notify(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
     if text := _describe_skipped(walk.missing, walk.lost):
-        shell.say(text)
+        shell.notify(text)

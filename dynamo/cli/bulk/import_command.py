@@ -123,7 +123,9 @@ def _check_format(shell: Shell, source: Records, reading: ReadOptions) -> None:
         if for_csv and not source.is_empty:
             raise click.UsageError("CSV options were given, but the file is JSON: see --format")
     elif table.titled:
-        shell.say(f"The header is on line {table.header_line:,}; the lines above it are ignored.")
+        shell.notify(
+            f"The header is on line {table.header_line:,}; the lines above it are ignored."
+        )
 
 
 def _preview(shell: Shell, file: str, job: ImportJob) -> int:
@@ -134,7 +136,7 @@ def _preview(shell: Shell, file: str, job: ImportJob) -> int:
         shell.print(show.table((">LINE", "BUCKET", "KEY", "EXPIRES", "VALUE"), rows))
     fields = {"dry_run": True, "records": [_preview_json(item) for item in first]}
     _report(shell, file, job, fields, f"{job.records_read - job.skips.counts.total():,} to import")
-    shell.say("Dry run: nothing was written.")
+    shell.notify("Dry run: nothing was written.")
     return exits.FAILED if job.skips.counts else exits.OK
 
 
@@ -163,12 +165,12 @@ def _store(shell: Shell, file: str, job: ImportJob) -> int:
     if result.newer_bucket is not None:
         bucket = result.newer_bucket.decode(errors="surrogateescape")
         undo = suggest.command("rollback", file, bucket=bucket)
-        shell.say(f"Import keeps newer data. To replace it with the saved values: {undo}")
+        shell.notify(f"Import keeps newer data. To replace it with the saved values: {undo}")
     if result.interrupted:
-        shell.say("Writes that were in flight are not counted, but may have been stored.")
+        shell.notify("Writes that were in flight are not counted, but may have been stored.")
     if stopped:
         piped = ", with the same input on stdin" if file == "-" else ""
-        shell.say(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {resume}")
+        shell.notify(f"{escaped(stopped).rstrip('.')}. To resume{piped}:\n  {resume}")
     if result.interrupted:
         return exits.INTERRUPTED
     return exits.FAILED if stopped or job.skips.counts else exits.OK
@@ -184,10 +186,10 @@ def _report(shell: Shell, file: str, job: ImportJob, fields: dict[str, Any], sum
     unit = "line" if job.source.format == "jsonl" else "record"
     counted = plural(job.records_read, unit) + (" read" if fields.get("stopped") else "")
     skipped = f", {job.skips.counts.total():,} skipped" if job.skips.counts else ""
-    shell.say(f"{counted}{origin}: {summary}{skipped}.")
+    shell.notify(f"{counted}{origin}: {summary}{skipped}.")
     _list_problems(shell, job.skips, job.source.format)
     if job.warnings.counts:
-        shell.say("Warnings:")
+        shell.notify("Warnings:")
         _list_problems(shell, job.warnings, job.source.format)
 
 
@@ -197,9 +199,9 @@ def _list_problems(shell: Shell, problems: RecordProblems, file_format: str) -> 
         count, (record, advice) = problems.counts[reason], problems.examples[reason]
         listed = ", ".join(map(str, dict.fromkeys(lines))) + ", ..." * (count > len(lines))
         first = f"; first at record {record}" if file_format == "json" else ""
-        shell.say(escaped(f"  {reason}: {count:,} (line {listed}{first})"))
+        shell.notify(escaped(f"  {reason}: {count:,} (line {listed}{first})"))
         if advice and advice != previous:
-            shell.say(f"    {escaped(advice)}")
+            shell.notify(f"    {escaped(advice)}")
         previous = advice
 
 

@@ -75,11 +75,11 @@ def range_(
         head |= {"warning": warning} if warning else {}
         shell.emit(head | listing.as_json() | {"cursor": cursor, "complete": complete})
     elif complete:
-        shell.say(f"{plural(listing.count, 'key')}.")
+        shell.notify(f"{plural(listing.count, 'key')}.")
     else:
         bounds = {"start": start, "stop": stop, "prefix": prefix or None, "after": after}
         given = {option: suggest.key(key) for option, key in bounds.items() if key is not None}
         line = suggest.command(
             "range", suggest.key(name), **given, reverse=reverse, limit=limit, values=values, r=r
         )
-        shell.say(f"{plural(listing.count, 'key')}, and there are more. To continue:\n{line}")
+        shell.notify(f"{plural(listing.count, 'key')}, and there are more. To continue:\n{line}")

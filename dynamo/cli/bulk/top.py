@@ -79,7 +79,7 @@ def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, l
     ]
     shell.print(show.table(["BUCKET", "KEY", *columns], rows) if rows else _NOTHING[by])
     if missing:
-        shell.say(f"The rates are incomplete: {usage.reasons(missing)}.")
+        shell.notify(f"The rates are incomplete: {usage.reasons(missing)}.")
 
 
 def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:

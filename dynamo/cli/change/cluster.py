@@ -181,7 +181,7 @@ def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
     if dry_run or not node:
         return choose_contact(shell.connection)
     message = f"Waiting for the ring to discover {escaped(node)}."
-    return await_discovery(shell.connection, node, lambda _: shell.say(message))
+    return await_discovery(shell.connection, node, lambda _: shell.notify(message))
 
 
 def _preview(
@@ -208,7 +208,7 @@ def _stage(shell: Shell, contact: ContactNode, change: reports.StagedChange, dry
         shell.emit({"staged": staged})
         return
     print_staged(shell, staged)
-    shell.say(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
+    shell.notify(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
 
 
 # --- plan, commit, clear --------------------------------------------------------------------------
@@ -243,7 +243,7 @@ def plan(shell: Shell) -> None:
         shell.emit(report)
         return
     planview.draw(shell, report)
-    shell.say(
+    shell.notify(
         "\nNothing has changed yet. Apply: "
         f"{suggest.command('cluster commit', report['plan'])}\n                         Clear: "
         f"{suggest.command('cluster clear')}"
@@ -299,7 +299,7 @@ def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> 
 
     task = committed["task"]
     if wait:
-        shell.say(f"Committed as task {task}.")
+        shell.notify(f"Committed as task {task}.")
         return follow_task(shell, task)
     text = (
         f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will change owners, "

@@ -110,7 +110,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
         return
     if not known:
         shell.print("No ring changes are on record.")
-        shell.say(
+        shell.notify(
             f"\nNext: {suggest.command('cluster join', 'NODE')}, or {suggest.command('status')}"
         )
         return
@@ -137,7 +137,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
             )
     running = [task["task"] for task in known if task["state"] == RUNNING]
     if running:
-        shell.say(
+        shell.notify(
             f"\nNext: {suggest.command('tasks', running[0], wait=True)}, or "
             f"{suggest.command('transfers')}"
         )
@@ -160,12 +160,12 @@ def _show_one(shell: Shell, task: Task) -> None:
     if task.get("waiting"):
         shell.print(show.notes((("waiting", "yellow"), str(why)) for why in task["waiting"]))
     if state == RUNNING:
-        shell.say(
+        shell.notify(
             f"\nNext: {suggest.command('tasks', task['task'], wait=True)}, or --abort; "
             f"{suggest.command('transfers')}"
         )
     elif state == "aborted":
-        shell.say(
+        shell.notify(
             f"\nNext: {suggest.command('tasks', task['task'], resume=True)}, or "
             f"{suggest.command('cluster plan')}"
         )
@@ -197,7 +197,7 @@ def _abort_or_resume(
     if reply.get("kept"):
         shell.print(show.notes((("stays", "yellow"), str(why)) for why in reply["kept"]))
     if not wait:
-        shell.say(f"\nNext: {suggest.command('tasks', new_task, wait=True)}")
+        shell.notify(f"\nNext: {suggest.command('tasks', new_task, wait=True)}")
     return new_task
 
 
@@ -220,7 +220,7 @@ def follow_task(shell: Shell, name: str) -> int:
     try:
         ended = _await_with_progress(shell, name)
     except KeyboardInterrupt:
-        shell.say(
+        shell.notify(
             "Detached; the change continues in the background.\nWatch again: "
             f"{suggest.command('tasks', name, wait=True)}\nStop it:     "
             f"{suggest.command('tasks', name, abort=True)}"
@@ -237,7 +237,7 @@ def follow_task(shell: Shell, name: str) -> int:
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
             + show.text(f"{outcome}, {took} after the commit.")
         )
-        shell.say(f"\nNext: {_next_command(ended)}")
+        shell.notify(f"\nNext: {_next_command(ended)}")
     return exits.OK
 
 
@@ -267,7 +267,7 @@ def _await_with_progress(shell: Shell, name: str) -> Task:
             last_blocker = blocker
             bar.rename(f"{name}: waiting" if blocker else step)
             if blocker:
-                shell.say(f"{name} is waiting: {escaped(blocker)}")
+                shell.notify(f"{name} is waiting: {escaped(blocker)}")
 
     with ExitStack() as stack:
         return await_task(shell.connection, name, timeout, show_report)

@@ -59,7 +59,9 @@ def transfers(shell: Shell) -> None:
             shell.print(line)
     shell.print(show.text(_transfer_summary(survey, membership, bool(rows))))
     if membership.running:
-        shell.say(f"\nNext: {suggest.command('tasks', membership.running[0]['task'], wait=True)}")
+        shell.notify(
+            f"\nNext: {suggest.command('tasks', membership.running[0]['task'], wait=True)}"
+        )
 
 
 def _blockers(replies: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
@@ -133,7 +135,7 @@ def gossip(shell: Shell) -> None:
     shell.print(show.text(*_gossip_summary(survey, replies, sides)))
     if len(sides) > 1:
         again, status = suggest.command("gossip"), suggest.command("status")
-        shell.say(f"\nNext: {again} again in a second or two, or {status}")
+        shell.notify(f"\nNext: {again} again in a second or two, or {status}")
 
 
 def _gossip_rows(

@@ -35,7 +35,7 @@ class _Shell(Protocol):
 
     def bucket(self, name: str | None) -> Bucket[Any]: ...
 
-    def say(self, what: object) -> None: ...
+    def notify(self, what: object) -> None: ...
 
 
 def warn_of_keys(shell: _Shell) -> None:
@@ -72,6 +72,6 @@ def warn(shell: _Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
                 f"{NAMES[lowest]} keys. {_ADVICE[lowest]}"
                 f"{'' if lowest == TEXT else '; a prefix selects only text keys'}"
             )
-            shell.say(f"Warning: {text}.")
+            shell.notify(f"Warning: {text}.")
             return text
     return ""

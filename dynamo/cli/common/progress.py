@@ -116,7 +116,7 @@ def progress(total: int | None, what: str, silent: bool = False) -> ProgressDisp
 
     if silent:
         return ProgressDisplay(total, what)
-    if show.lively(sys.stderr):
+    if show.is_interactive(sys.stderr):
         return _Bar(total, what)
     return _Lines(total, what)
 

@@ -98,9 +98,9 @@ class Shell:
             return
         self.print(show.text(text))
         if then:
-            self.say(f"\nNext: {then}")
+            self.notify(f"\nNext: {then}")
 
-    def say(self, what: object) -> None:
+    def notify(self, what: object) -> None:
         """Print a message to stderr, unless --json was given."""
         if self.json:
             return
@@ -160,7 +160,7 @@ class _DiscoveringConnection(AdminConnection):
             return False
         ring, why = discovered
         self.url = ring.url
-        self._shell.say(
+        self._shell.notify(
             f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
             f"{ring.address}.\n"
             f"To select this ring: export DYNAMO_URL={ring.url}"

@@ -69,7 +69,7 @@ class KeyText(ParamType):
 # --- rich, imported when something is drawn ---------------------------------------------------
 
 
-def lively(stream: IO[str]) -> bool:
+def is_interactive(stream: IO[str]) -> bool:
     """Whether a bar may be redrawn on this stream: a terminal that is not dumb."""
     return stream.isatty() and os.environ.get("TERM") != "dumb"
 

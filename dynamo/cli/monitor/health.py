@@ -59,7 +59,7 @@ def _reason_printer(shell: Shell) -> ProgressCallback:
         nonlocal printed, printed_at
         is_due = not printed or time.monotonic() - printed_at > PRINT_EVERY_S
         if is_due and progress.step != printed:
-            shell.say(f"waiting: {escaped(progress.step)}")
+            shell.notify(f"waiting: {escaped(progress.step)}")
             printed, printed_at = progress.step, time.monotonic()
 
     return print_reason

@@ -74,7 +74,7 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     if findings:
         shell.print()
         shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in findings))
-        shell.say(f"\nNext: {findings[0].fix}")
+        shell.notify(f"\nNext: {findings[0].fix}")
 
 
 def _as_json(survey: Survey, findings: list[Finding]) -> dict[str, Any]:

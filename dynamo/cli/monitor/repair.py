@@ -178,7 +178,7 @@ def _dry_run(shell: Shell, survey: Survey, partition_ids: list[int]) -> int:
                 f" out of {len(partition_ids):,}: {_partitions_text(survey, differing)}.",
             )
         )
-        shell.say(f"\nNext: {suggest.command('repair')}")
+        shell.notify(f"\nNext: {suggest.command('repair')}")
     else:
         shell.print(f"All {len(partition_ids):,} partitions are in sync on all replicas.")
     return exits.UNHEALTHY if differing else exits.OK

@@ -217,7 +217,7 @@ def print_verdict(shell: Shell, health: Verdict, then: str = "") -> None:
     if health.problems:
         shell.print(show.notes((("", ""), problem) for problem in health.problems))
     if then:
-        shell.say(f"\nNext: {then}")
+        shell.notify(f"\nNext: {then}")
 
 
 def _next_step(membership: Membership) -> str:

@@ -59,10 +59,10 @@ def _export(shell: Shell, holders: list[KeyHolder], partitions: int) -> int:
             sys.stdout.buffer.write(format_line(full, list(ends_ms), b"", list(ends_ms.values())))
     sys.stdout.buffer.flush()
     if not keys and not deletes:
-        shell.say("No keys are set aside.")
+        shell.notify("No keys are set aside.")
         return exits.ABSENT
     also = f"; skipped the tombstones of {plural(deletes, 'key')}" if deletes else ""
-    shell.say(f"{plural(keys, 'key')}{also}.")
+    shell.notify(f"{plural(keys, 'key')}{also}.")
     return exits.OK
 
 
@@ -71,7 +71,7 @@ def _release(shell: Shell, holders: list[KeyHolder], action: str) -> int:
     done: dict[str, int] = {}
     for holder in holders:
         if holder.is_duplicate:
-            shell.say(
+            shell.notify(
                 f"{holder.name} at {holder.address} is a duplicate process and can only "
                 "export its keys: "
                 f"{suggest.command('aside', url=f'dynamo://{holder.address}')} > taken.jsonl"
@@ -87,5 +87,5 @@ def _release(shell: Shell, holders: list[KeyHolder], action: str) -> int:
         for name, keys in done.items():
             shell.print(f"{name}: {plural(keys, 'key')} {how}.")
     else:
-        shell.say("No keys are set aside.")
+        shell.notify("No keys are set aside.")
     return exits.OK if done else exits.ABSENT

@@ -81,7 +81,7 @@ def _print_backups(
         return
     count = plural(len(notes), "node")
     shell.print(f"{count} backed up. Each backup is on its node's machine.")
-    shell.say(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
+    shell.notify(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
 
 
 @command(
@@ -143,7 +143,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     if aside:
         shell.print(f"The previous data directory was moved to {aside}.")
     if not dry_run:
-        shell.say(f"\nNext: {suggest.command('node start', c=config)}")
+        shell.notify(f"\nNext: {suggest.command('node start', c=config)}")
     return exits.OK
 
 

@@ -30,7 +30,7 @@ def compact(shell: Shell, names: tuple[str, ...]) -> int:
             raise
         except DynamoError as error:
             failed[name] = str(error)
-            shell.say(f"{name}: compaction failed: {error}")
+            shell.notify(f"{name}: compaction failed: {error}")
             continue
         compacted[name] = {"bytes_before": before, "bytes_after": after}
         if shell.json:
@@ -51,6 +51,6 @@ def _compact(shell: Shell, name: str, address: Address) -> tuple[int | None, int
         nonlocal reported_at
         if (now := time.monotonic()) - reported_at >= SAY_EVERY_S:
             reported_at, size = now, size_text(report.done)
-            shell.say(f"  {name}: compacting for {duration_text(now - began)}, {size} on disk")
+            shell.notify(f"  {name}: compacting for {duration_text(now - began)}, {size} on disk")
 
     return compact_node(shell.connection, name, address, show_progress)

@@ -346,7 +346,7 @@ def _warn_of_ports(shell: Shell, members: list[MemberAddresses]) -> None:
     taken = [port for port in ports if not is_free(port)]
     if taken:
         several = len(taken) > 1
-        shell.say(
+        shell.notify(
             "\n"
             f"Already in use: port{'s' if several else ''} {join_words(map(str, taken))}. If "
             "another ring is running, choose different ports with --client-port and --peer-port."

@@ -28,7 +28,7 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
             {"node": node, "draining": False}, f"{node} is accepting requests again.", ""
         )
         return exits.OK
-    shell.say(f"{node} has stopped accepting requests; clients will use the other nodes.")
+    shell.notify(f"{node} has stopped accepting requests; clients will use the other nodes.")
     stuck = _await_delivery(shell, contact)
     text = f"{node} is drained: it accepts no requests and has no pending hints."
     if stuck:
@@ -56,6 +56,6 @@ def _await_delivery(shell: Shell, node: ContactNode) -> dict[str, int]:
         nonlocal reported_at
         if (now := time.monotonic()) - reported_at > SAY_EVERY_S:
             reported_at = now
-            shell.say(f"  still delivering {_hints((report.total or 0) - report.done)}")
+            shell.notify(f"  still delivering {_hints((report.total or 0) - report.done)}")
 
     return await_hint_delivery(shell.connection, node, shell.timeout or DRAIN_S, show_progress)

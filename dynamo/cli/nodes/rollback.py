@@ -101,7 +101,7 @@ def rollback(
         with shell.progress_callback() as progress:
             job.load(progress)
         for gap in saved.gaps:
-            shell.say(f"Warning: {gap}.")
+            shell.notify(f"Warning: {gap}.")
         with shell.progress_callback() as progress:
             plan = job.plan(progress)
         if not shell.json:
@@ -118,7 +118,7 @@ def rollback(
 
 
 def _warn_of_unreachable(shell: Shell, nodes: list[str]) -> None:
-    shell.say(
+    shell.notify(
         f"Warning: no response from {join_words(nodes)}. Writes that are stored only there "
         "will reappear; run the rollback again when all nodes are up."
     )
@@ -144,7 +144,7 @@ def _apply(shell: Shell, job: RollbackJob) -> None:
             job.apply(progress)
     except (KeyboardInterrupt, DynamoError) as error:
         done = f"at least {job.changed:,} of {plural(total, 'key')}"  # others were in flight
-        shell.say(f"Stopped after {done}. To finish:\n  {repeat_command()}")
+        shell.notify(f"Stopped after {done}. To finish:\n  {repeat_command()}")
         if isinstance(error, DynamoError):
             error.hint = None  # it describes the Python API
         raise
@@ -157,7 +157,7 @@ def _scope(selection: KeySelection) -> str:
 
 def _warn_of_skipped_buckets(shell: Shell, source: RollbackSource) -> None:
     if names := [*map(key_text, source.skipped_buckets)]:
-        shell.say(
+        shell.notify(
             f"Skipped other buckets in the source: {', '.join(names)}"
             f"{' and more' if source.more_buckets else ''}. Restore each with --bucket."
         )
@@ -178,9 +178,9 @@ def _report(shell: Shell, job: RollbackJob, head: dict[str, object], scope: str)
         shell.print(f"... and {differing - len(listed):,} more")
     done = f"Rolled back {plural(job.changed, 'key')}"
     if head["dry_run"]:
-        shell.say("Dry run: nothing was changed.")
+        shell.notify("Dry run: nothing was changed.")
     elif differing:
-        shell.say(
+        shell.notify(
             f"{done}, but {plural(differing, 'key still differs', 'keys still differ')}. Stop "
             f"other writers or fix the errors above, then run:\n  {repeat_command()}"
         )

@@ -106,35 +106,35 @@ def _print_summary(
 ) -> None:
     keys = plural(totals.keys, "key")
     if into is not None:
-        shell.say(f"{into} holds the {keys} that could be read.")
+        shell.notify(f"{into} holds the {keys} that could be read.")
     else:
         siblings = f" with {totals.siblings:,} values" if totals.siblings != totals.keys else ""
-        shell.say(f"{keys}{siblings}, {size_text(totals.bytes)}.")
+        shell.notify(f"{keys}{siblings}, {size_text(totals.bytes)}.")
     if missing.rows or missing.ranges:
-        shell.say(f"{plural(missing.rows, 'row')} could not be read.")
+        shell.notify(f"{plural(missing.rows, 'row')} could not be read.")
     for name, gap in missing.ranges[:LISTED_MAX]:
         ends = " ... ".join(_key_text(key) for key in (gap.after, gap.before))
-        shell.say(f"  {_KINDS[gap.space]} on {name}, in ring order: {ends}")
+        shell.notify(f"  {_KINDS[gap.space]} on {name}, in ring order: {ends}")
     if len(missing.ranges) > LISTED_MAX:
-        shell.say(f"  and {len(missing.ranges) - LISTED_MAX:,} more ranges")
+        shell.notify(f"  and {len(missing.ranges) - LISTED_MAX:,} more ranges")
     if totals.corrupt_keys:
         listed = [_key_text(b"...." + full) for full in totals.corrupt_keys[:LISTED_MAX]]
         more = ", ..." if len(totals.corrupt_keys) > LISTED_MAX else ""
         rows = plural(len(totals.corrupt_keys), "row")
-        shell.say(f"{rows} failed checksum verification: {', '.join(listed)}{more}")
+        shell.notify(f"{rows} failed checksum verification: {', '.join(listed)}{more}")
     for name in missing.uncounted:
-        shell.say(
+        shell.notify(
             f"{name} lost more than individual blocks: an unknown number of rows may be missing, "
             "and deleted keys may reappear."
         )
     if missing.older:
-        shell.say(
+        shell.notify(
             f"An earlier version is available for {plural(missing.older, 'row')}: see --older."
         )
     if totals.quarantined:
-        shell.say(f"{plural(totals.quarantined, 'row')} had been set aside: see --aside.")
+        shell.notify(f"{plural(totals.quarantined, 'row')} had been set aside: see --aside.")
     if into is not None:
-        shell.say(
+        shell.notify(
             "\n"
             "Next: move it to the node's data directory, or set data_dir to it in the "
             "configuration file, and start the node"

@@ -48,7 +48,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         )
     if not force:
         _check(shell, settings)
-    shell.say(f"Stopping {settings.name} (process {pid}).")
+    shell.notify(f"Stopping {settings.name} (process {pid}).")
     began = time.monotonic()
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
@@ -172,5 +172,5 @@ def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
             )
         if now - reported_at > SAY_EVERY_S:
             reported_at = now
-            shell.say(f"  still stopping, {duration_text(now - began)}")
+            shell.notify(f"  still stopping, {duration_text(now - began)}")
         time.sleep(POLL_S)

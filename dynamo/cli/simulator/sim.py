@@ -139,7 +139,7 @@ def run(
     profile = ENTRIES[plant].within(profile) if plant else profile
     # Only the default profile, with no injected bug, is expected to reach the rare states.
     tally = Tally(SOMETIMES, demanding=profile == "default" and not plant)
-    shell.say(f"seeds from {chosen.start}, profile {profile}, {commit()}")
+    shell.notify(f"seeds from {chosen.start}, profile {profile}, {commit()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
@@ -313,7 +313,7 @@ def zoo(
                 live.tick()
     except KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
-            shell.say("Interrupted; the table shows the bugs caught so far.")
+            shell.notify("Interrupted; the table shows the bugs caught so far.")
         hunt.interrupted = True
     if shell.json:
         shell.emit({**hunt.plain(), "commit": commit(), "profile": profile})

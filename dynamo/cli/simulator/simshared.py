@@ -119,7 +119,7 @@ class Live:
         self._silent = shell.json
         self._shell = shell
         self._line = line
-        self._lively = show.lively(sys.stderr)
+        self._lively = show.is_interactive(sys.stderr)
         self._began_s = self._drawn_s = time.monotonic()
         self._there = False
 

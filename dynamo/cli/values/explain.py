@@ -152,7 +152,7 @@ def draw(
         shell.print()
     for paragraph in paragraphs:
         shell.print(show.text(paragraph))
-    shell.say(f"\nNext: {next_step(view, suggest.key(key), bucket=bucket)}")
+    shell.notify(f"\nNext: {next_step(view, suggest.key(key), bucket=bucket)}")
 
 
 def _node_table(view: KeyView) -> Any:

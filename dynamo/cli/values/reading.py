@@ -126,7 +126,7 @@ def trace_json(trace: Trace | None) -> dict[str, Any]:
 def print_trace(shell: Shell, trace: Trace | None) -> None:
     """Print the --explain trace to stderr."""
     if trace is not None and trace.steps:
-        shell.say(escaped_lines(str(trace)))
+        shell.notify(escaped_lines(str(trace)))
 
 
 def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
@@ -150,7 +150,7 @@ def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
 def print_absent(shell: Shell, key: SortKey, bucket: str | None) -> None:
     """Report a missing key on stderr, leaving stdout empty."""
     where = f" in bucket {escaped(bucket)}" if bucket else ""
-    shell.say(f"{entry_text(shell.group, key)} has no value{where}.")
+    shell.notify(f"{entry_text(shell.group, key)} has no value{where}.")
 
 
 def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[Any]) -> None:
@@ -165,7 +165,7 @@ def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[
     shell.print()
     shell.print(show.text(("context ", "dim"), entry.context.to_token()))
     if entry.conflict:
-        shell.say("\n" + resolution_commands(key, bucket))
+        shell.notify("\n" + resolution_commands(key, bucket))
 
 
 def sibling_table(values: list[Any], stamps: list[float]) -> Any:

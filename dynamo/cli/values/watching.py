@@ -73,7 +73,7 @@ def watch(
     )
     entries = _with_mark(shell, states) if mark_initial else states
     if sys.stderr.isatty():
-        shell.say("Watching for changes. Press Ctrl-C to stop.")
+        shell.notify("Watching for changes. Press Ctrl-C to stop.")
     for number, entry in enumerate(entries, 1):
         if shell.json:
             shell.emit(_entry_fields(entry.key, entry) | entry_json(entry.group, entry.key))

@@ -255,7 +255,7 @@ def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry
     if shell.json:
         shell.emit(_result(key, entry.context.to_token(), [], {}))
     elif entry.exists:
-        shell.say(f"{key_text(key)} has one value: there is nothing to resolve.")
+        shell.notify(f"{key_text(key)} has one value: there is nothing to resolve.")
     else:
         print_absent(shell, key, bucket)
     return exits.OK if entry.exists else exits.ABSENT
@@ -330,7 +330,7 @@ def _write(
     else:
         shell.print(_acknowledgements(written))
         if written.siblings:
-            shell.say(
+            shell.notify(
                 f"The key now has {len(written.siblings)} siblings: "
                 f"{suggest.command('siblings', suggest.key(key))}"
             )
@@ -376,10 +376,10 @@ def _report_conflict(shell: Shell, key: Key, bucket: str | None, conflict: Confl
         )
         return code
     done = "The first attempt may have been applied." if conflict.maybe_applied else ""
-    shell.say(
+    shell.notify(
         f"{key_text(key)} has {count} concurrent values, which this command has not seen. "
         f"{done or 'Nothing was written.'}\n"
     )
-    shell.say(sibling_table(conflict.siblings, []))
-    shell.say("\n" + resolution_commands(key, bucket))
+    shell.notify(sibling_table(conflict.siblings, []))
+    shell.notify("\n" + resolution_commands(key, bucket))
     return code
