@@ -25,7 +25,7 @@ from dynamo.bench.results.summary import Json
 from dynamo.bench.workloads.files import load
 from dynamo.bench.workloads.values import CorruptValue
 from dynamo.cli import benchview
-from dynamo.demo.signals import Stops
+from dynamo.demo.signals import StopSignals
 
 OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 # Each suite has a `Config` dataclass, `run(config, progress)` and `report(result)`.
@@ -40,7 +40,7 @@ def main(argv: list[str] | None = None) -> int:
     options = arguments.parse(argv)
     command = {"list": _list, "report": _report, "verify": _verify}.get(options.command, _measure)
     try:
-        with Stops():
+        with StopSignals():
             return command(options)
     except CorruptValue as error:
         print(f"FAIL: wrong data: {error}", file=sys.stderr)

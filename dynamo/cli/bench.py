@@ -31,7 +31,7 @@ from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.client.formatting import duration_text, escaped, escaped_lines, plural
 from dynamo.datafiles import DataFileError, ReadOptions
-from dynamo.demo.signals import Stops
+from dynamo.demo.signals import StopSignals
 
 EXITS = {goal.PASS: exits.OK, goal.FAIL: exits.FAILED, goal.INCONCLUSIVE: exits.UNHEALTHY}
 KEYS = 1_000  # for built-in workloads, as in YCSB's files; keeps loading and cleanup short
@@ -174,10 +174,10 @@ def _workload(name: str, keys: int | None, size: str | None) -> Workload:
 def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings) -> Json:
     about = "a temporary ring of 3 nodes on this machine, with production defaults"
     shell.notify(f"Neither --url nor DYNAMO_URL is set. Starting {about}.")
-    with Stops() as stops, ExitStack() as stack:
-        with stops.held():
+    with StopSignals() as stop_signals, ExitStack() as stack:
+        with stop_signals.deferred():
             ring = stack.enter_context(dynamo.local(nodes=3, **PRODUCTION))
-        stack.callback(stops.closing)
+        stack.callback(stop_signals.closing)
         with benchview.progress(shell.json) as progress:
             return Benchmark(ring.url, workload, settings, key="").run(about, progress)
 
@@ -201,11 +201,11 @@ def _on_existing_ring(
             "cannot be downgraded below 0.4.0, even once the keys are deleted."
         )
     confirm(shell, "yes", yes, "The benchmark can slow down other clients")
-    with Stops() as stops, benchview.progress(shell.json) as progress:
+    with StopSignals() as stop_signals, benchview.progress(shell.json) as progress:
         try:
             result = benchmark.run(about, progress)
         finally:
-            with stops.held():
+            with stop_signals.deferred():
                 problem = benchmark.clean_up(progress)
             if problem:
                 clear = suggest.command("bucket clear", benchmark.bucket)

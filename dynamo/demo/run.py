@@ -11,7 +11,7 @@ from dynamo.client.errors import DynamoError
 from dynamo.demo.records import Records
 from dynamo.demo.ring import DemoRing
 from dynamo.demo.script import Scenario, Transcript
-from dynamo.demo.signals import Stops
+from dynamo.demo.signals import StopSignals
 
 FRAME_S = 0.1
 
@@ -22,9 +22,9 @@ def script(
     """Run the scripted demo, printing through `write` if given. Return (passed, results)."""
     transcript = Transcript(write or (lambda line: None))
     with ExitStack() as opened:
-        stops = opened.enter_context(Stops())
-        demo_ring = _opened(opened, stops, path, records)
-        scenario = Scenario(demo_ring, transcript, timeout, stops.held)
+        stop_signals = opened.enter_context(StopSignals())
+        demo_ring = _opened(opened, stop_signals, path, records)
+        scenario = Scenario(demo_ring, transcript, timeout, stop_signals.deferred)
         try:
             scenario.play()
         except DynamoError as error:
@@ -45,11 +45,13 @@ def script(
     return passed, results | {"broken": transcript.failures}
 
 
-def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records) -> DemoRing:
+def _opened(
+    opened: ExitStack, stop_signals: StopSignals, path: Path | None, records: Records
+) -> DemoRing:
     """Start the ring, deferring signals until its cleanup is registered."""
-    with stops.held():
+    with stop_signals.deferred():
         demo_ring = opened.enter_context(DemoRing(path, records))
-        opened.callback(stops.closing)
+        opened.callback(stop_signals.closing)
     return demo_ring
 
 
@@ -63,8 +65,8 @@ def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
     from dynamo.demo.view import View
 
     with ExitStack() as opened:
-        stops = opened.enter_context(Stops())
-        demo_ring = _opened(opened, stops, path, records)
+        stop_signals = opened.enter_context(StopSignals())
+        demo_ring = _opened(opened, stop_signals, path, records)
         controller = opened.enter_context(DemoController(demo_ring, program))
         keyboard = opened.enter_context(Keyboard())
         screen = Live(
@@ -75,7 +77,7 @@ def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
             redirect_stderr=False,
         )
         opened.enter_context(screen)
-        opened.callback(stops.closing)
+        opened.callback(stop_signals.closing)
         while not controller.over.is_set():
             screen.update(View(controller.scene()), refresh=True)
             for key in keyboard.read(FRAME_S):
@@ -96,12 +98,12 @@ def web(
 
     with ExitStack() as opened:
         listener = opened.enter_context(listen(LOOPBACK, port))
-        stops = opened.enter_context(Stops())
-        demo_ring = _opened(opened, stops, path, records)
+        stop_signals = opened.enter_context(StopSignals())
+        demo_ring = _opened(opened, stop_signals, path, records)
         admin = opened.enter_context(connect(demo_ring.url, timeout=INTERVAL_S_MIN))
         monitor = opened.enter_context(Monitor(admin, INTERVAL_S_MIN))
         controller = opened.enter_context(DemoController(demo_ring, program))
         link = opened.enter_context(serve_console(monitor, listener, Tour(controller)))
-        opened.callback(stops.closing)
+        opened.callback(stop_signals.closing)
         wait(link)
     return controller.summary(path)

@@ -20,7 +20,7 @@ STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DEFERRED_MAX = 2  # signals deferred while nodes are starting
 
 
-class Stops:
+class StopSignals:
     """A context manager in which stop signals raise. Call `closing()` when cleanup begins."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Stops:
         return self
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def deferred(self) -> Iterator[None]:
         """Defer signals until the end of the block."""
         self._holding = True
         try:

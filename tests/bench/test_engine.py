@@ -29,7 +29,7 @@ from dynamo.bench.engine.loops import (
 )
 from dynamo.bench.workloads import files
 from dynamo.bench.workloads.values import CorruptValue
-from dynamo.demo.signals import Stops
+from dynamo.demo.signals import StopSignals
 from dynamo.testing import FakeAsyncClient
 
 
@@ -195,6 +195,6 @@ def test_a_signal_cancels_tasks_instead_of_raising_inside_them() -> None:
             await hang(item)
         cancelled.append(item)
 
-    with pytest.raises(SystemExit), Stops():
+    with pytest.raises(SystemExit), StopSignals():
         loops.run_interruptible(for_each([7], call))
     assert cancelled == [7]
