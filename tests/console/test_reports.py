@@ -11,8 +11,8 @@ from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
 from dynamo.console.timeline import Timeline
+from tests.support.faulty_ring import FaultyRing
 from tests.support.large_ring import LargeRing, admin_of, metrics
-from tests.support.troubled_ring import Troubled
 
 
 def inputs_of(ring):
@@ -56,7 +56,7 @@ def test_quantile_of_an_empty_or_overflowing_histogram(counts, expected):
 
 
 def test_the_timeline_reports_each_change_once():
-    ring, timeline, clock = Troubled(), Timeline(), count(0, 10)
+    ring, timeline, clock = FaultyRing(), Timeline(), count(0, 10)
 
     def poll():
         inputs = inputs_of(ring)
@@ -69,13 +69,13 @@ def test_the_timeline_reports_each_change_once():
     assert poll() == ["n3 is down", "5 hints pending for n3"]
     ring.nodes["n1"].hints = {"n3": 900}
     assert poll() == []
-    ring.nodes["n3"].state, ring.says["n3"]["up_ms"] = "up", 10
+    ring.nodes["n3"].state, ring.extra_status["n3"]["up_ms"] = "up", 10
     timeline.lose(0)
     assert poll() == ["Reconnected to the ring", "n3 restarted", "Cleared: n3 is down"]
 
 
 def test_a_brief_finding_is_one_event_and_a_harmless_one_is_none():
-    ring, timeline = Troubled(), Timeline()
+    ring, timeline = FaultyRing(), Timeline()
     for now_s, (state, hints) in enumerate([("up", {}), ("down", {"n3": 5}), ("up", {})]):
         ring.nodes["n3"].state, ring.nodes["n1"].hints = state, hints
         inputs = inputs_of(ring)
@@ -102,7 +102,7 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
 
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
-    ring = Troubled()
+    ring = FaultyRing()
     survey = inputs_of(ring).survey
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):

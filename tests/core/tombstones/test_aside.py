@@ -25,10 +25,10 @@ from dynamo.core.cluster import ring
 from dynamo.core.rows.kept import keep
 from dynamo.core.values.records import HintRow, seal_record
 from dynamo.net.addresses import Address
+from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
 from tests.support.hand import Hand
 from tests.support.removed_node import NEW, Parted, away
 from tests.support.tombstones import delete, ring_in_hand
-from tests.support.troubled_ring import TWIN, Troubled, run_twice
 
 Out = pytest.CaptureFixture[str]
 PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
@@ -159,7 +159,7 @@ def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
 def test_duplicate_process_can_only_export_its_keys(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    class Twins(Troubled):
+    class Twins(FaultyRing):
         def status(self, nodes: Any, what: str, timeout: float) -> dict[str, dict[str, Any]]:
             if not what.startswith("aside"):
                 return super().status(nodes, what, timeout)
@@ -171,7 +171,7 @@ def test_duplicate_process_can_only_export_its_keys(
     sat_at(monkeypatch, twins)
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
     run_twice(twins, 1)
-    assert '"key":"k","siblings":[7]' in said(capsys, "aside", "--url", f"dynamo://{TWIN}")
+    assert '"key":"k","siblings":[7]' in said(capsys, "aside", "--url", f"dynamo://{DUPLICATE}")
     assert "can only export" in said(capsys, "aside", "--forget", code=exits.ABSENT)
     assert not twins.done
 

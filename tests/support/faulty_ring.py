@@ -10,23 +10,27 @@ from dynamo.core.version import VERSION
 from dynamo.net.addresses import Address
 from tests.support.fakering import FakeRing
 
-TWIN = "127.0.0.1:7013"
+DUPLICATE = "127.0.0.1:7013"
 
 
-class Troubled(FakeRing):
-    """A ring of three members. `says` extends their status; `twin`, if set, responds at TWIN."""
+class FaultyRing(FakeRing):
+    """A ring of three members. `extra_status` extends their status; `duplicate`, if set, responds
+    at DUPLICATE.
+    """
 
     def __init__(self) -> None:
         super().__init__({"n1": "", "n2": "", "n3": ""})
-        self.says: dict[str, dict[str, Any]] = {
+        self.extra_status: dict[str, dict[str, Any]] = {
             name: {"version": VERSION, "build": "aa"} for name in self.nodes
         }
-        self.twin: dict[str, Any] | None = None
-        self.twin_is_member = False  # if set, the process at TWIN lists its own address as n3's
+        self.duplicate: dict[str, Any] | None = None
+        self.duplicate_is_member = (
+            False  # if set, the process at DUPLICATE lists its own address as n3's
+        )
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
         replies = super().ring(nodes, timeout)
-        if TWIN in nodes and self.twin_is_member:
+        if DUPLICATE in nodes and self.duplicate_is_member:
             for member in next(iter(replies.values()))[8]:
                 member[2] = 7013 if member[0] == "n3" else member[2]
         return replies
@@ -34,14 +38,16 @@ class Troubled(FakeRing):
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float
     ) -> dict[str, dict[str, Any]]:
-        members = {n: x for n, x in nodes.items() if n in self.nodes and str(x) != TWIN}
+        members = {n: x for n, x in nodes.items() if n in self.nodes and str(x) != DUPLICATE}
         replies = super().status(members, what, timeout)
-        replies |= {n: self.twin for n, x in nodes.items() if str(x) == TWIN and self.twin}
+        replies |= {
+            n: self.duplicate for n, x in nodes.items() if str(x) == DUPLICATE and self.duplicate
+        }
         return replies
 
     def _status(self, name: str) -> dict[str, Any]:
         deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}
-        return super()._status(name) | {"deleted": deleted} | self.says[name]
+        return super()._status(name) | {"deleted": deleted} | self.extra_status[name]
 
     def _metrics(self, name: str) -> dict[str, Any]:
         return {"metrics": []}
@@ -56,7 +62,10 @@ class Troubled(FakeRing):
         return {"hints": []}
 
 
-def run_twice(ring: Troubled, alone: int | None) -> None:
-    ring.says["n1"] |= {"duplicates": {"n3": [TWIN]}}
+def run_twice(ring: FaultyRing, alone: int | None) -> None:
+    ring.extra_status["n1"] |= {"duplicates": {"n3": [DUPLICATE]}}
     if alone is not None:
-        ring.twin = ring._status("n3") | {"duplicate_of": "127.0.0.1:7003", "taken_alone": alone}
+        ring.duplicate = ring._status("n3") | {
+            "duplicate_of": "127.0.0.1:7003",
+            "taken_alone": alone,
+        }

@@ -14,14 +14,14 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
 from tests.support.fakering import FakeRing
-from tests.support.troubled_ring import TWIN, Troubled, run_twice
+from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
 
 Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
-    ring = Troubled()
+def ring(monkeypatch: pytest.MonkeyPatch) -> FaultyRing:
+    ring = FaultyRing()
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
@@ -48,15 +48,15 @@ def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 # --- versions -------------------------------------------------------------------------------------
 
 
-def test_status_reports_a_uniform_version_only_in_json(ring: Troubled, capsys: Out) -> None:
+def test_status_reports_a_uniform_version_only_in_json(ring: FaultyRing, capsys: Out) -> None:
     assert "ersion" not in run_text(capsys, "status")
     assert {node["version"] for node in run_json(capsys, "status")["nodes"]} == {VERSION}
     assert f"all 3 responding nodes run {VERSION}" in run_text(capsys, "version")
     assert run_text(capsys, "doctor").endswith("No problems found.")
 
 
-def test_mixed_versions_are_listed_per_node(ring: Troubled, capsys: Out) -> None:
-    ring.says["n2"] = {}  # the first release does not report its version
+def test_mixed_versions_are_listed_per_node(ring: FaultyRing, capsys: Out) -> None:
+    ring.extra_status["n2"] = {}  # the first release does not report its version
     ring.nodes["n3"].state = "down"
     who = f"n2 runs 0.1.0; n1 runs {VERSION}"
     assert f"Versions differ: {who}." in run_text(capsys, "status")
@@ -68,13 +68,15 @@ def test_mixed_versions_are_listed_per_node(ring: Troubled, capsys: Out) -> None
     assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in output
 
 
-def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(ring: Troubled, capsys: Out) -> None:
-    ring.says["n2"] = {}
+def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(
+    ring: FaultyRing, capsys: Out
+) -> None:
+    ring.extra_status["n2"] = {}
     assert run_json(capsys, "health")["healthy"] is True
 
 
-def test_builds_of_the_same_version_are_distinguished(ring: Troubled, capsys: Out) -> None:
-    ring.says["n2"] = {"version": VERSION, "build": "bb"}
+def test_builds_of_the_same_version_are_distinguished(ring: FaultyRing, capsys: Out) -> None:
+    ring.extra_status["n2"] = {"version": VERSION, "build": "bb"}
     who = f"n1 and n3 run {VERSION} (build aa); n2 runs {VERSION} (build bb)"
     assert who in run_text(capsys, "status")
 
@@ -87,7 +89,7 @@ def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -
 
 
 def test_version_is_printed_when_the_ring_denies_access(
-    ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    ring: FaultyRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     def denied(*_: Any) -> Any:
         raise Denied("this ring has keys")
@@ -105,42 +107,42 @@ def test_version_is_printed_when_the_ring_denies_access(
     ("alone", "fix"),
     [
         (20, f"20 keys have writes stored only on the duplicate: "
-             f"dynamo aside --url dynamo://{TWIN} > "
-             f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {TWIN}"),
+             f"dynamo aside --url dynamo://{DUPLICATE} > "
+             f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {DUPLICATE}"),
         (1, "1 key has a write stored only on the duplicate"),
-        (0, f"stop the one at {TWIN}; it has no unreplicated writes"),
-        (None, f"stop the one at {TWIN}, and check its data directory before you delete it"),
+        (0, f"stop the one at {DUPLICATE}; it has no unreplicated writes"),
+        (None, f"stop the one at {DUPLICATE}, and check its data directory before you delete it"),
     ],
 )  # fmt: skip
 def test_duplicate_node_is_reported_with_both_addresses(
-    alone: int | None, fix: str, ring: Troubled, capsys: Out
+    alone: int | None, fix: str, ring: FaultyRing, capsys: Out
 ) -> None:
     run_twice(ring, alone)
     what = "n3 is running twice: the ring uses the process at 127.0.0.1:7003, "
-    what += f"and the duplicate at {TWIN}"
+    what += f"and the duplicate at {DUPLICATE}"
     for argv, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
         output = run_text(capsys, argv, code=code)
         assert f"{what} is not serving requests" in output
         assert fix in output
     assert what in run_text(capsys, "health", code=exits.UNHEALTHY)
     assert run_json(capsys, "status")["duplicates"] == [
-        {"name": "n3", "member": "127.0.0.1:7003", "address": TWIN, "taken_alone": alone}
+        {"name": "n3", "member": "127.0.0.1:7003", "address": DUPLICATE, "taken_alone": alone}
     ]
 
 
 @pytest.mark.parametrize("twin_is_member", [False, True])
 def test_status_of_a_duplicate_starts_with_a_warning(
-    twin_is_member: bool, ring: Troubled, capsys: Out
+    twin_is_member: bool, ring: FaultyRing, capsys: Out
 ) -> None:
     run_twice(ring, 20)
-    ring.says["n1"].pop("duplicates")  # no other node has noticed
-    ring.twin_is_member = twin_is_member
-    output = run_text(capsys, "status", "--url", f"dynamo://{TWIN}")
+    ring.extra_status["n1"].pop("duplicates")  # no other node has noticed
+    ring.duplicate_is_member = twin_is_member
+    output = run_text(capsys, "status", "--url", f"dynamo://{DUPLICATE}")
     assert output.startswith(
-        f"{TWIN} IS NOT n3: it uses that name, but the ring's n3 is at 127.0.0.1:7003."
+        f"{DUPLICATE} IS NOT n3: it uses that name, but the ring's n3 is at 127.0.0.1:7003."
     )
     assert "20 keys have writes stored only on the duplicate" in output
-    nodes = run_json(capsys, "status", "--url", f"dynamo://{TWIN}")["nodes"]
+    nodes = run_json(capsys, "status", "--url", f"dynamo://{DUPLICATE}")["nodes"]
     assert [node["address"] for node in nodes] == [
         f"127.0.0.1:{port}" for port in (7001, 7002, 7003)
     ]
@@ -150,9 +152,9 @@ def test_status_of_a_duplicate_starts_with_a_warning(
 
 
 def test_node_started_with_empty_data_directory_is_reported_until_restored(
-    ring: Troubled, capsys: Out
+    ring: FaultyRing, capsys: Out
 ) -> None:
-    ring.says["n2"] |= {"began_empty": True}
+    ring.extra_status["n2"] |= {"began_empty": True}
     sentence = (
         "n2 started with an empty data directory, but is known to have stored data: if its "
         "disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
@@ -165,7 +167,7 @@ def test_node_started_with_empty_data_directory_is_reported_until_restored(
     assert run_json(capsys, "health")["healthy"] is True, (
         "a disk that was replaced keeps nobody waiting"
     )
-    ring.says["n2"]["began_empty"] = False
+    ring.extra_status["n2"]["began_empty"] = False
     assert "empty" not in run_text(capsys, "status")
 
 
@@ -173,7 +175,7 @@ def test_node_started_with_empty_data_directory_is_reported_until_restored(
 
 
 def test_node_names_sort_naturally(
-    monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out
+    monkeypatch: pytest.MonkeyPatch, ring: FaultyRing, capsys: Out
 ) -> None:
     many = FakeRing({f"n{number}": "" for number in range(1, 12)})
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: many)
@@ -182,7 +184,7 @@ def test_node_names_sort_naturally(
 
 
 def test_hints_output_starts_with_totals(
-    ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    ring: FaultyRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     for hint_targets, total in (
         (("n3", "n3"), "14 hints pending (4.0 KiB) for n3."),
