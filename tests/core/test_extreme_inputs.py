@@ -53,10 +53,10 @@ def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
 
 
 def deep(levels: int) -> list:
-    found: list = []
+    nested: list = []
     for _ in range(levels):
-        found = [found]
-    return found
+        nested = [nested]
+    return nested
 
 
 def test_deeply_nested_operation_does_not_crash_a_node():

@@ -199,8 +199,8 @@ def test_dot_replicated_before_a_failed_commit_is_not_reused(monkeypatch):
     monkeypatch.setattr(Identity, "rename", lambda self: None)
     hand = power_fails_during_a_commit()
     hand.settle()
-    found = [hand.values(name) for name in hand.owners()]
-    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
+    replica_values = [hand.values(name) for name in hand.owners()]
+    assert replica_values == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
         "the bug leaves one dot with two values"
     )
 

@@ -277,9 +277,9 @@ class Hand:
     def answer(self, req: int | None = None) -> m.Message | None:
         """Return the response to a request (by default the latest), or None."""
         req = self._req if req is None else req
-        found = [reply for reply in self.replies if reply.req == req]
-        assert len(found) <= 1, "C1: a request got more than one response"
-        return found[0] if found else None
+        matching = [reply for reply in self.replies if reply.req == req]
+        assert len(matching) <= 1, "C1: a request got more than one response"
+        return matching[0] if matching else None
 
     def passed_on(self) -> list[tuple[str, int, m.Message]]:
         """Return the forwarded client requests as (destination, request id, request)."""

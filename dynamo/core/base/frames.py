@@ -55,12 +55,12 @@ _decoders: dict[Kinds, tuple[Callable[[bytes], Any], Callable[[bytes], Any]]] = 
 
 def _decoders_of(kinds: Kinds) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any]]:
     """Return decoders for a body that has only these message kinds, and for one such message."""
-    found = _decoders.get(kinds)
-    if found is None:
+    decoders = _decoders.get(kinds)
+    if decoders is None:
         one: Any = Union[tuple(sorted(kinds, key=lambda kind: kind.__name__))]  # noqa: UP007
         body: Any = tuple[bytes, str, int, int, list[one]]
-        found = _decoders[kinds] = _decoder(body), _decoder(one)
-    return found
+        decoders = _decoders[kinds] = _decoder(body), _decoder(one)
+    return decoders
 
 
 def encode_frame(

@@ -223,9 +223,9 @@ def as_values(shown: list[dvv.Value]) -> list[list[Any]]:
 
 
 def unavailable(
-    what: str, required: int, found: int, names: list[str], do: str = "can be reached"
+    what: str, required: int, available: int, names: list[str], condition: str = "can be reached"
 ) -> Refused:
     """The error for a request that has too few available nodes."""
     nodes = "1 node" if required == 1 else f"{required} nodes"
-    seen = f"{found} ({', '.join(names)})" if names else "none"
-    return Refused(UNAVAILABLE, f"{what} needs {nodes}: {seen} {do}", required, found)
+    seen = f"{available} ({', '.join(names)})" if names else "none"
+    return Refused(UNAVAILABLE, f"{what} needs {nodes}: {seen} {condition}", required, available)

@@ -28,8 +28,8 @@ class Routing:
 
     def fallbacks(self, partition: int) -> list[str]:
         """The reachable fallback nodes, best first, excluding this node."""
-        found = self.table.fallbacks(partition, self.detector.usable)
-        return self.detector.in_order([name for name in found if name != self.me])
+        names = self.table.fallbacks(partition, self.detector.usable)
+        return self.detector.in_order([name for name in names if name != self.me])
 
     def stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         """Whether a request's epoch differs. If so, send its sender the local ownership record."""

@@ -118,8 +118,8 @@ class HintDelivery:
 
     def _targets(self, partition: int) -> list[str] | None:
         """Return the partition's other replicas that are members, or None if it has no replica."""
-        found = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
-        return [name for name in found if name != self._cluster.name] if found else None
+        replicas = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
+        return [name for name in replicas if name != self._cluster.name] if replicas else None
 
     def _pass_on(self, partition: int, skey: bytes, row: HintRow) -> None:
         wrong = [

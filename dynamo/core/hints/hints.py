@@ -275,13 +275,13 @@ class Hints:
 
     def page(self, start: bytes, end: bytes, rows: int, size: int) -> list[tuple[bytes, bytes]]:
         """One page of hint records from `start`, limited by count and size."""
-        found = []
+        records = []
         for skey, record in self._store.scan(HINTS, start, end, rows):
-            found.append((skey, record))
+            records.append((skey, record))
             size -= len(record)
             if size <= 0:
                 break
-        return found
+        return records
 
     def set_targets(self, skey: bytes, row: HintRow, hint_targets: list[str]) -> None:
         """Replace a hint's list of targets."""
@@ -299,8 +299,8 @@ class Hints:
 
     def set_aside(self, partition: int) -> int:
         """Move a partition's hints aside for operator review and return their number."""
-        found = list(self._store.scan(HINTS, *ring.partition_range(partition)))
-        for skey, record in found:
+        records = list(self._store.scan(HINTS, *ring.partition_range(partition)))
+        for skey, record in records:
             row = self.read(skey, record)
             if row is None:
                 continue
@@ -312,7 +312,7 @@ class Hints:
             ]:
                 self.drop(hint_target, skey)
                 self.stats["hints_discarded"] += 1
-        return len(found)
+        return len(records)
 
     def discard(self) -> None:
         """Delete all hints."""

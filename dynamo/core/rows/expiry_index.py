@@ -97,14 +97,14 @@ class ExpiryIndex:
 
     def note(self, skey: bytes, clock: dvv.Clock, dead: Any, now_ms: int) -> None:
         """Update the index for a row that now holds `clock`."""
-        found = dvv.fading(clock, dead)
-        if found is None:
+        times = dvv.fading(clock, dead)
+        if times is None:
             if self.partitions:
                 self.drop(skey)
             return
         known = self.partitions and self._store.get(FADING, skey)
         # A client may request any TTL, so cap the times to fit into `_LINE`.
-        line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in found])
+        line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
         self._store.put(FADING, skey, _LINE.pack(self._boot, *line))
         if known:
             self.partitions[partition_of_storage_key(skey)].see(line)
@@ -165,8 +165,8 @@ class ExpiryIndex:
 
     def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, Line]]:
         """Up to `limit` entries in storage key order."""
-        found = self._store.scan(FADING, start, end, limit)
-        return [(skey, self._read(line)) for skey, line in found]
+        entries = self._store.scan(FADING, start, end, limit)
+        return [(skey, self._read(line)) for skey, line in entries]
 
     def rows(self) -> int:
         return sum(partition.rows for partition in self.partitions.values())

@@ -58,9 +58,9 @@ class Identity:
         self._ids = ids
         self._prefixes: dict[int, bytes] = {}
         self._doubted: dict[int, None] = {}  # partitions that became unsynced in this step
-        self.has_work = False  # `_doubted` has entries, or `trust.grown` has just become true
+        self.has_work = False  # `_doubted` has entries, or the first new data was just stored
         self.trust = Trust()
-        self.lapsed: dict[bytes, None] = {}  # prefixes of actors whose rows were lost from disk
+        self.lapsed: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(context.store)
         self._open()
 

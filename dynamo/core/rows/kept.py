@@ -55,11 +55,11 @@ def has_live_value(clock: dvv.Clock) -> bool:
 
 def superseded_part(clock: dvv.Clock) -> dvv.Clock:
     """The superseded or deleted part of `clock`: each entry without its newest live values."""
-    found = []
+    entries = []
     for actor, n, values in clock:
         top = next(
             (i for i, value in enumerate(values) if value[dvv.FLAGS] & dvv.TOMBSTONE), len(values)
         )
         if n > top:
-            found.append((actor, n - top, values[top:]))
-    return found
+            entries.append((actor, n - top, values[top:]))
+    return entries

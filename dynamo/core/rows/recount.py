@@ -82,12 +82,12 @@ class Recount:
 
     def _populated(self) -> list[int]:
         """Return the partitions that have rows, using one seek for each."""
-        found: list[int] = []
+        partition_ids: list[int] = []
         start = b""
         while row := next(iter(self._store.scan(OBJECTS, start, None, 1)), None):
-            found.append(partition_of_storage_key(row[0]))
-            start = ring.partition_range(found[-1])[1]
-        return found
+            partition_ids.append(partition_of_storage_key(row[0]))
+            start = ring.partition_range(partition_ids[-1])[1]
+        return partition_ids
 
     def run(self, now_ms: int, is_missed: Callable[[], bool]) -> None:
         """Rebuild the next slice if it is due.

@@ -54,7 +54,7 @@ class Replica:
         self.identity = Identity(context, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
-        self.has_lost_rows = False  # the disk has lost rows, and `mend` must process the loss
+        self.has_lost_rows = False  # if so, `mend` must process the loss
         self.mend: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
@@ -106,17 +106,17 @@ class Replica:
 
         Stops early after `bytes_max` bytes.
         """
-        found, size = [], 0
+        rows, size = [], 0
         for pair in self._store.scan(OBJECTS, start, end, limit):
-            found.append(pair)
+            rows.append(pair)
             size += len(pair[1])
             if size >= bytes_max:
                 break
-        for skey, record in found:
+        for skey, record in rows:
             if not intact(skey, record):
                 self._quarantine(skey, record)
                 return self.rows(start, end, limit, bytes_max)
-        return found
+        return rows
 
     def _quarantine(self, skey: bytes, record: bytes) -> None:
         # Corrupt is not absent: treating it as empty would start a new history below what the peers

@@ -47,7 +47,7 @@ class RetiredActors:
         self._store = store
         self._purged: OrderedDict[bytes, bytes] = OrderedDict()  # actor -> _RECORD, oldest first
         self._by_key: dict[bytes, bytes] = {}  # key hash -> actor
-        self.met: dict[bytes, int] = {}  # actor -> final counter; kept while a row has the actor
+        self.met: dict[bytes, int] = {}  # actor -> final counter, while a row has the actor
         self.overflowed = store.get(META, _OVERFLOWED) is not None  # a record has been dropped
         for key, record in store.scan(META, _PURGED, _PURGED + b"\xff" * 13):
             self._index(key[len(_PURGED) :], record)

@@ -119,17 +119,17 @@ class Tree:
 
     def pack(self) -> bytes:
         """Serialize the tree. Equal trees give equal bytes."""
-        found = [
+        parts = [
             b"%c%b" % (number, _GROUP.pack(*group))
             for number, group in enumerate(self.groups)
             if group is not None and any(group)  # M1: an emptied group equals an unused one
         ]
-        found += [
+        parts += [
             b"%c%b" % (FAN + number, _GROUP.pack(*counts))
             for number, counts in sorted(self.grouped_rows.items())
             if any(counts)
         ]
-        return _HEAD.pack(self.root, self.rows) + b"".join(found)
+        return _HEAD.pack(self.root, self.rows) + b"".join(parts)
 
     @classmethod
     def unpack(cls, packed: bytes) -> Tree:

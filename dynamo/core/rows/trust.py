@@ -17,7 +17,7 @@ class Trust:
         self.vouched = True  # this node may serve and count in quorums
         self.alone = False  # it started serving although too few peers had responded
         self.renewed = False  # its actors are new, so no dot from an old disk can be reused
-        self.cautious = False  # its rows may have been garbage-collected while it was down
+        self.cautious = False  # its rows may have been purged while it was down
         self.grown = False  # data was stored since the boot number last increased
 
     def ask(self) -> None:

@@ -146,24 +146,24 @@ def unknown(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
 def _join_stores(kind: int, a: State, mine: Store, b: State, theirs: Store) -> Store:
     if kind not in (SET, MAP):
         return join_leaves(a, mine, b, theirs)
-    found: Store = {}
+    merged: Store = {}
     for key in {**mine, **theirs}:
         below = key[0] if kind == MAP else FLAG
         store = _join_stores(below, a, mine.get(key, {}), b, theirs.get(key, {}))
         if store:
-            found[key] = store
-    return found
+            merged[key] = store
+    return merged
 
 
 def join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
     """Merge two leaves: keep a dot unless the other state knows it and has dropped it."""
-    found = {dot: fields for dot, fields in mine.items() if dot in theirs or not b.knows(dot)}
+    merged = {dot: fields for dot, fields in mine.items() if dot in theirs or not b.knows(dot)}
     for dot, fields in theirs.items():
-        if dot in found:
-            found[dot] = max(found[dot], fields)  # equal, unless D1 is broken
+        if dot in merged:
+            merged[dot] = max(merged[dot], fields)  # equal, unless D1 is broken
         elif not a.knows(dot):
-            found[dot] = fields
-    return found
+            merged[dot] = fields
+    return merged
 
 
 # --- changing -------------------------------------------------------------------------------------

@@ -213,14 +213,14 @@ def overwritten(clock: Clock, context: Context) -> Context:
         plain = [value for value in values_of(clock) if not value[FLAGS] & (UNREAD | TOMBSTONE)]
         if len(plain) < 2:
             return context
-    found: Context = {}
+    replaced: Context = {}
     for actor, n, values in clock:
         low = n - len(values)
         for at, value in enumerate(reversed(values), low + 1):
             if not value[FLAGS] & UNREAD or context.get(actor, 0) < at:
                 break
-            found[actor] = at
-    return found
+            replaced[actor] = at
+    return replaced
 
 
 def dot_of(clock: Clock, put_id: bytes) -> Context:
@@ -241,10 +241,10 @@ def counter(clock: Clock, actor: bytes) -> int:
 
 def values_of(clock: Clock) -> list[Value]:
     """All values, in clock order, with both dots of a put that was applied twice."""
-    found: list[Value] = []
+    all_values: list[Value] = []
     for _, _, values in clock:
-        found += values
-    return found
+        all_values += values
+    return all_values
 
 
 def ids_of(clock: Clock) -> list[bytes]:
@@ -295,10 +295,10 @@ def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
         if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
         shown.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
-    found = list(shown.values())
-    if len(found) > 1:
-        found.sort(key=by_age)
-    return found
+    visible = list(shown.values())
+    if len(visible) > 1:
+        visible.sort(key=by_age)
+    return visible
 
 
 def are_identical(values: list[Value]) -> bool:

@@ -31,14 +31,14 @@ from dynamo.core.values.convergent import both
 
 def shown(clock: dvv.Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[dvv.Value]:
     """Return the values visible to a reader. The arguments are as for `dvv.live`."""
-    found = dvv.live(clock, wall_ms, dead)
+    visible = dvv.live(clock, wall_ms, dead)
     standing = dvv.standing(dvv.values_of(clock), dead)
-    if not found or len(standing) < 2:
-        return found
+    if not visible or len(standing) < 2:
+        return visible
     last = min(standing, key=dvv.by_age)
     if last[dvv.FLAGS] & dvv.MERGES:
-        return [value for value in found if value[dvv.FLAGS] & dvv.MERGES]
-    return [value for value in found if value[dvv.PUT_ID] == last[dvv.PUT_ID]]
+        return [value for value in visible if value[dvv.FLAGS] & dvv.MERGES]
+    return [value for value in visible if value[dvv.PUT_ID] == last[dvv.PUT_ID]]
 
 
 class Latest:

@@ -77,10 +77,10 @@ class SortedArray:
             middle = (low + high) // 2
             if middle not in self._entries:
                 self._visit(low, middle, high)
-            found, _ = self._entries[middle]
-            if found == key:
+            middle_key, _ = self._entries[middle]
+            if middle_key == key:
                 return middle, middle + 1
-            low, high = (middle + 1, high) if found < key else (low, middle)
+            low, high = (middle + 1, high) if middle_key < key else (low, middle)
         return low, low
 
     def _visit(self, low: int, middle: int, high: int) -> None:

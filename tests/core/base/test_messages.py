@@ -129,9 +129,9 @@ def test_frame_age_recovers_within_seconds_after_the_senders_clock_pauses(each_m
     for at in range(0, 8_400, each_ms):
         ages.age_ms("n1", 1, at, at)
     arrivals = range(68_400, 88_400, each_ms)
-    found = {at - 68_400: ages.age_ms("n1", 1, at - 60_000, at) for at in arrivals}
-    assert found[0] == pytest.approx(60_000, abs=10)
-    assert next(at for at, age in found.items() if not age) == until_ms
+    age_by_time = {at - 68_400: ages.age_ms("n1", 1, at - 60_000, at) for at in arrivals}
+    assert age_by_time[0] == pytest.approx(60_000, abs=10)
+    assert next(at for at, age in age_by_time.items() if not age) == until_ms
 
 
 def test_burst_of_delayed_frames_is_not_mistaken_for_a_paused_clock():

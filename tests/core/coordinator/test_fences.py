@@ -129,14 +129,14 @@ def test_get_reads_old_replicas_before_the_switch_and_new_ones_after(phase):
 def test_scan_is_authoritative_only_on_read_replicas(phase):
     hand = Still()
     hand.at(phase)
-    found = {}
+    stamps = {}
     for name in hand.names:
         hand.flying.append(("client", name, m.Scan(100, 500, hand.partition(), 1, 0, b"", b"", 10)))
         hand.run(2)
-        found[name] = hand.replies.pop().stamp
+        stamps[name] = hand.replies.pop().stamp
     new = phase in (SWITCHED, DONE)
     readers = [hand.a, hand.b, hand.d if new else hand.c]
-    assert {name for name, synced in found.items() if synced} == set(readers)
+    assert {name for name, synced in stamps.items() if synced} == set(readers)
 
 
 def test_write_only_replica_coordinates_puts_and_forwards_gets():

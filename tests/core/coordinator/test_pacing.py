@@ -43,10 +43,10 @@ def test_other_keys_overtake_a_burst_and_every_update_is_applied_once():
 def test_updates_that_wait_too_long_are_rejected_in_time_and_not_applied():
     hand, node = burst(50, timeout_ms=40)
     hand.run(40)
-    found = outcomes(hand)
-    assert set(found) == {"ok", m.OVERLOADED}
-    assert found.total() == 50
-    assert hand.merged(node)["n"] == found["ok"]
+    counts = outcomes(hand)
+    assert set(counts) == {"ok", m.OVERLOADED}
+    assert counts.total() == 50
+    assert hand.merged(node)["n"] == counts["ok"]
 
 
 def test_a_full_queue_leaves_capacity_for_other_keys():

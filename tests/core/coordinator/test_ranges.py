@@ -149,8 +149,10 @@ def test_large_groups_that_share_a_leaf_are_counted_exactly(sizes, monkeypatch):
         trees.change(b"\0\1\x0f\xff" + key, 1, 1)
     restarted.unpack(trees.pack())
     for each in (trees, restarted):
-        found = {int(x["group"]): x["rows"] for x in large_groups(store, each, True)["groups"]}
-        assert found == {name: size for name, size in enumerate(sizes) if size > 5}
+        rows_by_group = {
+            int(x["group"]): x["rows"] for x in large_groups(store, each, True)["groups"]
+        }
+        assert rows_by_group == {name: size for name, size in enumerate(sizes) if size > 5}
     assert not any(x["group"] for x in large_groups(store, trees, False)["groups"])
     for key in keys[6:]:
         trees.change(b"\0\1\x0f\xff" + key, 1, -1)

@@ -544,12 +544,12 @@ def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
     hand.sent.clear()
     hand.start(c)
     hand.run(100)
-    told = [
+    sent_ids = [
         msg.dead
         for src, dst, msg in hand.sent
         if (src, dst) == (a, c) and isinstance(msg, m.Replicate)
     ]
-    assert told == [[]]
+    assert sent_ids == [[]]
 
 
 def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():

@@ -98,9 +98,9 @@ class History:
         if total:
             value["c"] = sum(event.what for event in total)
         for path, holder in zip(SET_PATHS, (value, inner), strict=True):
-            found = {e for e in (b"x", b"y") if self.has(site, path, e)}
-            if found:
-                holder["s"] = found
+            elements = {e for e in (b"x", b"y") if self.has(site, path, e)}
+            if elements:
+                holder["s"] = elements
         if self.has(site, FLAG_PATH, b""):
             inner["f"] = True
         return value | ({"m": inner} if inner else {})
@@ -230,8 +230,8 @@ def test_corrupt_payload_decodes_or_raises_malformed():
         for byte in (0, 0x7F, 0x90, 0xC0, 0xFF):
             broken = payload[:at] + bytes([byte]) + payload[at + 1 :]
             try:
-                found = cv.decode(broken)
+                decoded = cv.decode(broken)
             except Malformed:
                 continue
-            cv.encode(cv.merge([found, found]))
-            cv.value(found, bytes)
+            cv.encode(cv.merge([decoded, decoded]))
+            cv.value(decoded, bytes)

@@ -50,14 +50,14 @@ def test_random_histories_match_the_specification(kind, seed):
         before = stored(state)
         if rng.random() < 0.5:
             states[actor] = cv.merge([state, other])
-            found = packed.merge([before, stored(other)])
+            actual = packed.merge([before, stored(other)])
         else:
             ops = [operation(rng, other, names) for _ in range(rng.choice([1, 1, 2, 5, 150]))]
             change = (ops, actor, state.known.get(actor, 0) + 1, rng.randrange(99), other.known)
             states[actor] = cv.apply(state, *change)
-            found = packed.apply(before, *change)
-        assert packed.encode(found) == cv.encode(states[actor])
-        cv.validate(packed.encode(found))
+            actual = packed.apply(before, *change)
+        assert packed.encode(actual) == cv.encode(states[actor])
+        cv.validate(packed.encode(actual))
 
 
 def change(state: packed.Packed, *ops: Any, actor: bytes = b"m" * 12) -> packed.Packed:
