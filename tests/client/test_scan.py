@@ -18,7 +18,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
-from dynamo.core.coordinator.scanning import ANSWER_BYTES, QUEUE_MAX, ROWS_MAX
+from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import counted, seal_record
 from dynamo.testing import Ring as SimRing
@@ -263,7 +263,7 @@ def test_a_page_is_bounded_in_bytes_of_rows_and_of_keys():
     assert upto
     hand, partition = full_partition(500, key_bytes=1_000)
     keys, upto, _ = page(hand, "n1", partition, limit=1_000)
-    assert sum(map(len, keys)) <= ANSWER_BYTES + 1_010
+    assert sum(map(len, keys)) <= RESPONSE_BYTES + 1_010
     assert upto
 
 

@@ -225,7 +225,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
     assert hand.read(hand.owners()[1]) == ["2", "3"]
 
     monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0)[:1])
-    monkeypatch.setattr(Fanout, "_answer", answer_without_siblings)
+    monkeypatch.setattr(Fanout, "_respond", answer_without_siblings)
     hand = sibling_beside_the_answer()
     monkeypatch.undo()
     assert hand.read(hand.owners()[1]) == ["4"], "the bug loses the acknowledged, unread value 2"
@@ -583,14 +583,14 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     def hide_all(clock, wall_ms, dead=()):
         return [v for v in dvv.values_of(clock) if v[0] not in dead]
 
-    answer = Reads.answer
+    answer = Reads.respond
 
     def answer_from_what_was_read(self, op):
         op.owner = False
         answer(self, op)
 
     monkeypatch.setattr(dvv, "live", hide_all)
-    monkeypatch.setattr(Reads, "answer", answer_from_what_was_read)
+    monkeypatch.setattr(Reads, "respond", answer_from_what_was_read)
     hand = overtaken_get()
     assert hand.answer().values == []
 

@@ -48,58 +48,58 @@ class Dispatch:
         self._pacer = context.component(Pacer)
         self._releases = self._gossip.releases
 
-    def on_request(self, client: Client, asked: m.Put | m.Get, born_ms: int) -> None:
+    def on_request(self, client: Client, request: m.Put | m.Get, born_ms: int) -> None:
         """PUT or GET from a client of this node."""
-        self._begin(client, asked, born_ms, forwarded=False)
+        self._begin(client, request, born_ms, forwarded=False)
 
     def on_forward(self, sender: str, message: m.Forward, born_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""
         req = message.req
-        asked: m.Put | m.Get = unpack(message.request, FORWARDED)
+        request: m.Put | m.Get = unpack(message.request, FORWARDED)
         # A node that has left the ring reports that, whatever its ownership record says.
         if self._cluster.closed is None:
-            partition = ring.partition_of(asked.key, self._table.partitions)
+            partition = ring.partition_of(request.key, self._table.partitions)
             if self._routing.stale(sender, req, partition, message.ver, message.phase):
                 return
-        self._begin((sender, req), asked, born_ms, forwarded=True)
+        self._begin((sender, req), request, born_ms, forwarded=True)
 
     def _begin(
         self,
         client: Client,
-        asked: m.Put | m.Get,
+        request: m.Put | m.Get,
         born_ms: int,
         forwarded: bool,
         paced: bool = False,
     ) -> None:
         most_ms = self._config.timeout_ms_max
-        deadline_ms = born_ms + (asked.timeout_ms if asked.timeout_ms < most_ms else most_ms)
+        deadline_ms = born_ms + (request.timeout_ms if request.timeout_ms < most_ms else most_ms)
         if deadline_ms <= self._turn.now_ms:
             self._stats["expired"] += 1  # the client has given up
             return
         try:
             if self._cluster.closed is not None:
                 raise Refused(*self._cluster.closed)
-            self._admit(asked.key)
+            self._admit(request.key)
             if (
-                isinstance(asked, m.Put)
+                isinstance(request, m.Put)
                 and not paced
-                and (asked.flags & m.UPDATE or asked.value[:1] == CONVERGENT)
+                and (request.flags & m.UPDATE or request.value[:1] == CONVERGENT)
             ):
-                start = partial(self._begin, client, asked, born_ms, forwarded, True)
-                self._pacer.submit(client, asked, deadline_ms, start)
+                start = partial(self._begin, client, request, born_ms, forwarded, True)
+                self._pacer.submit(client, request, deadline_ms, start)
                 return
             if self._cluster.properties:  # of any bucket
-                asked = self._as_of_bucket(asked)
-            if isinstance(asked, m.Put):
-                if asked.ttl_ms and (why := self._releases.forbid_end(asked)):
+                request = self._as_of_bucket(request)
+            if isinstance(request, m.Put):
+                if request.ttl_ms and (why := self._releases.forbid_end(request)):
                     raise Refused(INVALID, why)
-                self._writes.start(client, asked, deadline_ms, forwarded)
+                self._writes.start(client, request, deadline_ms, forwarded)
             else:
-                self._reads.start(client, asked, deadline_ms, forwarded)
+                self._reads.start(client, request, deadline_ms, forwarded)
         except Refused as refusal:
             self._stats["refused"] += 1
             self._replies.fail(
-                client, asked.req, refusal.code, refusal.text, refusal.required, refusal.received
+                client, request.req, refusal.code, refusal.text, refusal.required, refusal.received
             )
 
     def check_load(self) -> None:
@@ -145,13 +145,13 @@ class Dispatch:
                 KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
-    def _as_of_bucket(self, asked: m.Put | m.Get) -> m.Put | m.Get:
+    def _as_of_bucket(self, request: m.Put | m.Get) -> m.Put | m.Get:
         """Return the request, with its bucket's properties as the defaults."""
-        held = properties_of(self._cluster.properties, asked.key)
+        held = properties_of(self._cluster.properties, request.key)
         if held is NO_PROPERTIES:
-            return asked
-        why = mismatch(held, asked)
+            return request
+        why = mismatch(held, request)
         if why:
             raise Refused(WRONG_TYPE, why)
-        partition = ring.partition_of(asked.key, self._table.partitions)
-        return completed(held, asked, len(self._table.registers[partition].cur))
+        partition = ring.partition_of(request.key, self._table.partitions)
+        return completed(held, request, len(self._table.registers[partition].cur))

@@ -130,8 +130,8 @@ class Fanout:
         W is never met yet when a hint is sent. If that alone made it required, no limit would ever
         reject one, and hints for a node that stays down would fill the disks.
         """
-        asked = [name for name, hint_target in op.waiting.items() if not hint_target]
-        return op.quorum.within(op.hint_targets.keys() | asked)
+        contacted = [name for name, hint_target in op.waiting.items() if not hint_target]
+        return op.quorum.within(op.hint_targets.keys() | contacted)
 
     def send(self, op: Put, name: str, hint_target: str, spare: bool = False) -> None:
         """Send the object to a replica, or as a hint for `hint_target`. A `spare` hint is
@@ -344,7 +344,7 @@ class Fanout:
     def progress(self, op: Put) -> None:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.met:
-            self._answer(op)
+            self._respond(op)
         if not op.uncovered:
             self._finish(op)
 
@@ -371,7 +371,7 @@ class Fanout:
                 op.minted,
             )
 
-    def _answer(self, op: Put) -> None:
+    def _respond(self, op: Put) -> None:
         op.done = True
         shown = self._visibility.shown(op.clock) if op.update is None else []
         if shown and (len(shown) > 1 or shown[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):

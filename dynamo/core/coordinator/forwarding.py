@@ -38,7 +38,6 @@ class Forward(Operation):
     """A request that this node has forwarded to a replica."""
 
     __slots__ = (
-        "_asked",
         "_config",
         "_detector",
         "_fall_back",
@@ -49,6 +48,7 @@ class Forward(Operation):
         "_operations",
         "_patient_ms",
         "_replies",
+        "_request",
         "_stats",
         "_table",
         "_tried",
@@ -66,14 +66,14 @@ class Forward(Operation):
         turn: Turn,
         stats: dict[str, int],
         client: Client,
-        asked: m.Put | m.Get,
+        request: m.Put | m.Get,
         skey: bytes,
         deadline_ms: int,
         register: Ownership,
         fallback: Callable[[int], None],
     ) -> None:
-        size = len(asked.value) if isinstance(asked, m.Put) else 0
-        super().__init__(client, asked.req, asked.key, skey, register, (), deadline_ms, 0, size)
+        size = len(request.value) if isinstance(request, m.Put) else 0
+        super().__init__(client, request.req, request.key, skey, register, (), deadline_ms, 0, size)
         self._config = config
         self._detector = routing.detector
         self._operations = operations
@@ -82,15 +82,15 @@ class Forward(Operation):
         self._stats = stats
         self._me = routing.me
         self._table = routing.table
-        self._asked = asked
+        self._request = request
         self._tried = 0
         self._heard: dict[str, None] = {}  # nodes that responded to this request number
         self._patient_ms = 0  # wait for the latest replica until then, whatever timer fires
         self._fall_back = fallback
-        self.is_put = isinstance(asked, m.Put)
+        self.is_put = isinstance(request, m.Put)
         self.maybe = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
-        self._once = isinstance(asked, m.Put) and bool(asked.flags & UPDATE)
+        self._once = isinstance(request, m.Put) and bool(request.flags & UPDATE)
         self._aim()
 
     def _aim(self) -> None:
@@ -115,13 +115,13 @@ class Forward(Operation):
             return self._patient_ms
         if self._once and self.waiting:
             return self.deadline_ms
-        asked = replace(self._asked, timeout_ms=self._operations.remaining_ms(self))
+        request = replace(self._request, timeout_ms=self._operations.remaining_ms(self))
         attempt = 0
-        if isinstance(asked, m.Put):
-            attempt = asked.attempt
+        if isinstance(request, m.Put):
+            attempt = request.attempt
             if not self._once:  # a retry looks up its put id before it is stored
                 attempt += self._tried
-                asked = replace(asked, attempt=attempt)
+                request = replace(request, attempt=attempt)
         self._tried += 1
         if self._left:
             owner = self._left.pop(0)
@@ -140,7 +140,7 @@ class Forward(Operation):
             if not self.open:
                 self._operations.enter(self, due_ms)
             self._replies.ahead.append(
-                (owner, m.Forward(self.req, pack(asked), *self.register.epoch))
+                (owner, m.Forward(self.req, pack(request), *self.register.epoch))
             )
             self._patient_ms = due_ms
             return due_ms
@@ -211,7 +211,7 @@ class Forwarding:
     def pass_on(
         self,
         client: Client,
-        asked: m.Put | m.Get,
+        request: m.Put | m.Get,
         skey: bytes,
         deadline_ms: int,
         register: Ownership,
@@ -226,7 +226,7 @@ class Forwarding:
             self._turn,
             self._stats,
             client,
-            asked,
+            request,
             skey,
             deadline_ms,
             register,
@@ -238,25 +238,25 @@ class Forwarding:
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Forward) or sender not in op.waiting:
             return
-        answer = unpack(message.answer, TO_CLIENT)
-        if answer.req != op.creq:
+        response = unpack(message.answer, TO_CLIENT)
+        if response.req != op.creq:
             raise Malformed("forwarded response has the wrong request number")
         op.heard(sender)
-        if isinstance(answer, m.Failed) and answer.code in (NOT_READY, NOT_A_MEMBER):
+        if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
             self._stats["forwarded_to_a_closed_node"] += 1
             if not op.waiting:
                 op.next_one()
             return
-        if op.waiting and op.is_put and isinstance(answer, (m.Failed, m.Conflict)):
+        if op.waiting and op.is_put and isinstance(response, (m.Failed, m.Conflict)):
             # The rejection applies only to its sender. An earlier replica that has not responded
             # may have applied the put, so wait for that one.
-            op.maybe = op.maybe or (isinstance(answer, m.Failed) and bool(answer.maybe_applied))
+            op.maybe = op.maybe or (isinstance(response, m.Failed) and bool(response.maybe_applied))
             return
-        if op.maybe and isinstance(answer, (m.Failed, m.Conflict)):
+        if op.maybe and isinstance(response, (m.Failed, m.Conflict)):
             # The last replica's rejection says nothing about the earlier one (I2).
-            answer = m.Failed(
+            response = m.Failed(
                 op.creq, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
             )
         op.done = True
-        self._replies.reply(op.client, answer)
+        self._replies.reply(op.client, response)
         self._operations.close(op)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
-from dynamo.core.coordinator.scanning import ANSWER_BYTES, PAGE_BYTES, ROWS_MAX, Row, Scanning
+from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Row, Scanning
 from dynamo.core.rows.replica import Replica
 
 # Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
@@ -59,7 +59,7 @@ class GroupPages:
                 keys.append(key)
                 listed += len(key)
                 largest = max(largest, size - before)
-            costly = examined >= rows_max or size >= PAGE_BYTES or listed >= ANSWER_BYTES
+            costly = examined >= rows_max or size >= PAGE_BYTES or listed >= RESPONSE_BYTES
             if costly or len(keys) >= span.limit:
                 return Page(keys, key, largest)
         return Page(keys, b"", largest)

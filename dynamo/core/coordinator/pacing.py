@@ -84,11 +84,11 @@ class Pacer:
         self._sizes: dict[bytes, int] = {}  # of the rows read in this step
 
     def submit(
-        self, client: Client, asked: m.Put, deadline_ms: int, start: Callable[[], None]
+        self, client: Client, request: m.Put, deadline_ms: int, start: Callable[[], None]
     ) -> None:
         """Call `start` now or in a later step, or reject the write with OVERLOADED."""
         self.advance()
-        key, size, now_ms = asked.key, len(asked.value), self._turn.now_ms
+        key, size, now_ms = request.key, len(request.value), self._turn.now_ms
         skey = ring.storage_key(key, self._table.partitions)
         partition = ring.partition_of(key, self._table.partitions)
         if skey not in self._sizes:
@@ -98,15 +98,17 @@ class Pacer:
         cost = self._sizes[skey] + REQUEST_WEIGHT * size
         if cost < PACED_BYTES_MIN:
             start()
-        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, asked, partition):
-            self._fail(client, asked.req, "leaves this update of a large CRDT to the first replica")
+        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, request, partition):
+            self._fail(
+                client, request.req, "leaves this update of a large CRDT to the first replica"
+            )
         elif self._is_open():
             self._run(start, cost)
         else:
             # Give up early enough for the write to finish, or for the rejection to arrive.
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
             register = self._table.registers[partition]
-            fields = (client, asked.req, key, skey, register, (), until_ms, 0, size)
+            fields = (client, request.req, key, skey, register, (), until_ms, 0, size)
             self._enqueue(Queued(self, start, cost, *fields))
 
     def advance(self) -> None:
@@ -143,8 +145,8 @@ class Pacer:
     def _is_open(self) -> bool:
         return self._used < WINDOW_BYTES and self._turn.now_ms >= self._closed_until_ms
 
-    def _is_redundant(self, client: Client, asked: m.Put, partition: int) -> bool:
-        if not asked.attempt or isinstance(client, tuple):  # a first try, or forwarded by a node
+    def _is_redundant(self, client: Client, request: m.Put, partition: int) -> bool:
+        if not request.attempt or isinstance(client, tuple):  # a first try, or forwarded by a node
             return False
         owners = self._table.owners(partition)
         if self._me not in owners:

@@ -39,9 +39,9 @@ from dynamo.core.rows.replica import Replica
 class Listing(Operation):
     """One RANGE request in flight. `acked` has the replicas whose pages count toward R."""
 
-    __slots__ = ("asked", "left", "pages", "patience_ms", "r", "ranges")
+    __slots__ = ("left", "pages", "patience_ms", "r", "ranges", "request")
 
-    asked: m.Range
+    request: m.Range
     left: list[str]  # replicas that have not been asked yet
     pages: list[Page]
     patience_ms: int
@@ -77,24 +77,24 @@ class Ranges:
         self._pages = context.component(GroupPages)
         self._table = context.component(Table)
 
-    def on_range(self, client: bytes, asked: m.Range, born_ms: int) -> None:
+    def on_range(self, client: bytes, request: m.Range, born_ms: int) -> None:
         """Start a listing, or reject it."""
-        head = ring.storage_key(asked.key, self._table.partitions)
+        head = ring.storage_key(request.key, self._table.partitions)
         register = self._table.registers[partition_of_storage_key(head)]
-        deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
-        size = len(asked.span.low) + len(asked.span.high)
-        op = Listing(client, asked.req, asked.key, head, register, (), deadline_ms, 0, size)
-        op.asked, op.ranges = asked, self
+        deadline_ms = born_ms + min(request.timeout_ms, self._config.timeout_ms_max)
+        size = len(request.span.low) + len(request.span.high)
+        op = Listing(client, request.req, request.key, head, register, (), deadline_ms, 0, size)
+        op.request, op.ranges = request, self
         try:
             if self._cluster.closed is not None:
                 raise Refused(*self._cluster.closed)
-            if not _is_valid(asked):
+            if not _is_valid(request):
                 raise Refused(m.INVALID, "a range needs a group and a limit of 1 or more")
             self._dispatch.check_load()
             self._dispatch.check_groups()
             if not register.ver:
                 raise self._routing.unheard()
-            check_levels(register, r=asked.r)
+            check_levels(register, r=request.r)
         except Refused as refusal:
             self._cluster.stats["refused"] += 1
             self.fail(op, refusal)
@@ -106,7 +106,7 @@ class Ranges:
         self._operations.close(op)
         op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
-        wanted = op.asked.r or properties_of(self._cluster.properties, op.key).r
+        wanted = op.request.r or properties_of(self._cluster.properties, op.key).r
         op.r = level(wanted, self._config.r, len(op.owners))
         op.acked, op.pages, op.waiting, op.expected_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
@@ -133,13 +133,13 @@ class Ranges:
     def _ask(self, op: Listing, name: str) -> None:
         op.waiting[name] = ""
         if name == self._me:
-            self._count(op, name, self._page(op.skey, op.asked.span))
+            self._count(op, name, self._page(op.skey, op.request.span))
             return
         round_trip_ms = self._routing.detector.round_trip_ms([name])
         op.expected_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
-        request = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.asked.span)
-        self._replies.ahead.append((name, request))
+        message = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.request.span)
+        self._replies.ahead.append((name, message))
 
     def _page(self, head: bytes, span: m.Span) -> Page | None:
         """Return this node's page, or None if its omissions do not count toward R (R4)."""
@@ -152,17 +152,17 @@ class Ranges:
         )
         return page if counts else None
 
-    def on_list(self, sender: str, asked: m.ListRange, born_ms: int) -> None:
+    def on_list(self, sender: str, request: m.ListRange, born_ms: int) -> None:
         """List a page for another coordinator."""
-        if not _is_valid(asked):
+        if not _is_valid(request):
             raise m.Malformed("LIST_RANGE needs a group and a limit of 1 or more")
-        head = ring.storage_key(asked.key, self._table.partitions)
+        head = ring.storage_key(request.key, self._table.partitions)
         if not self._routing.stale(
-            sender, asked.req, partition_of_storage_key(head), asked.ver, asked.phase
+            sender, request.req, partition_of_storage_key(head), request.ver, request.phase
         ):
-            page = self._page(head, asked.span)
+            page = self._page(head, request.span)
             keys, upto, largest = page or Page([], b"")
-            listed = m.RangeListed(asked.req, keys, upto, page is not None, largest)
+            listed = m.RangeListed(request.req, keys, upto, page is not None, largest)
             self._replies.outbox.append((sender, listed))
 
     def on_listed(self, sender: str, listed: m.RangeListed, born_ms: int) -> None:
@@ -182,7 +182,7 @@ class Ranges:
         op.pages.append(page)
         if len(op.acked) >= op.r:
             self._operations.close(op)
-            keys, upto, largest = group_pages.merged(op.pages, op.asked.span)
+            keys, upto, largest = group_pages.merged(op.pages, op.request.span)
             self._replies.reply(op.client, m.RangeIs(op.creq, keys, upto, largest))
 
     def fail(self, op: Listing, why: Refused) -> None:
@@ -200,5 +200,5 @@ class Ranges:
         )
 
 
-def _is_valid(asked: m.Range | m.ListRange) -> bool:
-    return groups.is_prefix(asked.key) and asked.span.limit > 0
+def _is_valid(request: m.Range | m.ListRange) -> bool:
+    return groups.is_prefix(request.key) and request.span.limit > 0

@@ -65,10 +65,9 @@ BEHIND_MS = 1_000
 
 
 class Get(Operation):
-    """An in-flight get. `answers` holds each node's object, and `waiting` the pending nodes."""
+    """An in-flight get. `responses` holds each node's object, and `waiting` the pending nodes."""
 
     __slots__ = (
-        "answers",
         "asked_ms",
         "check",
         "hedged",
@@ -82,6 +81,7 @@ class Get(Operation):
         "reads",
         "repair_due_ms",
         "repairing",
+        "responses",
         "result",
         "started_ms",
     )
@@ -96,7 +96,7 @@ class Get(Operation):
         self.owner = True
         self.local = b""  # the local object
         self.check = b""  # its checksum, or b"" if there is none
-        self.answers: dict[str, bytes] = {}
+        self.responses: dict[str, bytes] = {}
         self.left: list[str] = []  # the nodes to ask next, best first
         self.hedged = False
         self.patience_ms = 1  # how long to wait before asking all nodes again
@@ -118,7 +118,7 @@ class Get(Operation):
 
     def expired(self) -> None:
         if self.repairing:
-            self.reads.answer(self)
+            self.reads.respond(self)
         elif not self.done:
             self.done = True
             self.reads.replies.fail(
@@ -161,21 +161,21 @@ class Reads:
         self._p99_ms = float(context.config.hedge_ms_max)
         self._behind: dict[str, int] = {}  # unsynced replica -> when to prefer it again
 
-    def start(self, client: Client, asked: m.Get, deadline_ms: int, forwarded: bool) -> None:
+    def start(self, client: Client, request: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a GET or forward it to a replica."""
-        key, r, pr, flags = asked.key, asked.r, asked.pr, asked.flags
+        key, r, pr, flags = request.key, request.r, request.pr, request.flags
         skey = ring.storage_key(key, self._table.partitions)
         partition = partition_of_storage_key(skey)
         register = self._table.registers[partition]
         if not register.ver:
             raise self._routing.unheard()
         if flags & DIRECT:
-            if not forwarded and self._serving.answer_alone(client, asked, skey):
+            if not forwarded and self._serving.serve_direct_read(client, request, skey):
                 return
             flags &= ~(DIRECT | BRIEF)
-            asked = replace(asked, flags=flags)
+            request = replace(request, flags=flags)
         owners = self._table.owners(partition)
-        op = Get(client, asked.req, key, skey, register, owners, deadline_ms, flags, 0)
+        op = Get(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
         op.newest = self._visibility.keeps_newest(key)
         if r or pr:
@@ -188,7 +188,7 @@ class Reads:
             self._coordinate(op)
         else:
             self._forwarding.pass_on(
-                client, asked, skey, deadline_ms, register, lambda attempt: self._ask_fallback(op)
+                client, request, skey, deadline_ms, register, lambda attempt: self._ask_fallback(op)
             )
 
     def _aim(self, op: Get) -> None:
@@ -203,7 +203,7 @@ class Reads:
         if self._me in op.owners:
             record = self._replica.record(op.skey)
             op.local, op.check = record[CHECK_BYTES:], record[:CHECK_BYTES]
-            op.answers[self._me] = op.local
+            op.responses[self._me] = op.local
             if self._replica.counts_toward_r(op.partition, op.skey, op.local):
                 op.acked.append(self._me)
         else:
@@ -225,7 +225,7 @@ class Reads:
         op.local = self._copy.obj(op.skey, is_owner=False)
         op.check = seal_record(op.skey, op.local)[:CHECK_BYTES] if op.local else b""
         if op.local:
-            op.answers[self._me] = op.local
+            op.responses[self._me] = op.local
             if op.flags & SLOPPY:
                 op.acked.append(self._me)
 
@@ -273,7 +273,7 @@ class Reads:
         self._operations.close(op)
         self._aim(op)
         op.owner = True
-        op.answers = {}
+        op.responses = {}
         op.acked = []
         op.waiting.clear()
         op.hedged = False
@@ -309,9 +309,9 @@ class Reads:
             return
         if op.pr:
             op.left.sort(key=lambda name: name not in op.owners)
-        asked, op.left = op.left[:missing], op.left[missing:]
+        targets, op.left = op.left[:missing], op.left[missing:]
         self._operations.enter(op, self._turn.now_ms + self._hedge_ms(op))
-        for name in asked:
+        for name in targets:
             self.ask(op, name)
 
     def _hedge_ms(self, op: Get) -> int:
@@ -335,7 +335,7 @@ class Reads:
                 return op.repair_due_ms  # woken by the earlier hedge timer
             if self._repair_others(op):
                 return op.repair_due_ms
-            self.answer(op)
+            self.respond(op)
             self._operations.close(op)
         elif op.done:
             if now_ms < (due_ms := self._expected_ms(op)):
@@ -387,7 +387,7 @@ class Reads:
         held = replica.obj(op.skey)
         if not replica.counts_toward_r(op.partition, op.skey, held):
             return False
-        op.answers[me] = held  # `local` is kept, because SAME responses refer to it
+        op.responses[me] = held  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
         return self._enough(op)
 
@@ -396,13 +396,13 @@ class Reads:
         # replica may have synced since, and ask fallback nodes, which may have a hint. The interval
         # doubles each time, to avoid flooding an unresponsive node.
         self._stats["asked_beyond"] += 1
-        answered = [name for name in op.answers if name in op.owners and name not in op.acked]
-        for name in dict.fromkeys([*op.waiting, *answered]):
+        responded = [name for name in op.responses if name in op.owners and name not in op.acked]
+        for name in dict.fromkeys([*op.waiting, *responded]):
             if name != self._me:
                 self.ask(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
             op.left = [
-                name for name in self._routing.fallbacks(op.partition) if name not in op.answers
+                name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
             if op.left:
                 self.ask(op, op.left.pop(0))
@@ -414,7 +414,7 @@ class Reads:
         else:
             self._p99_ms = max(2.0, self._p99_ms - 0.01 * P99_STEP_MS)
 
-    # --- answers ----------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------
 
     def on_fetched(self, sender: str, message: m.Fetched, born_ms: int) -> None:
         """Record a response, and respond to the client at R."""
@@ -422,7 +422,7 @@ class Reads:
         if not isinstance(op, Get) or sender not in op.waiting or op.repairing:
             return
         del op.waiting[sender]
-        op.answers[sender] = op.local if message.status == SAME else message.obj
+        op.responses[sender] = op.local if message.status == SAME else message.obj
         if op.done:
             self._repair(op, [sender])
             self._leave(op)
@@ -451,7 +451,7 @@ class Reads:
         """
         if not op.left and op.flags & SLOPPY:
             op.left = [
-                name for name in self._routing.fallbacks(op.partition) if name not in op.answers
+                name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
         if op.left:
             self.ask(op, op.left.pop(0))
@@ -464,36 +464,36 @@ class Reads:
     def _complete(self, op: Get) -> None:
         """Merge the responses, and respond either now or after read repair."""
         local = op.local
-        differing = [name for name, obj in op.answers.items() if obj != local]
+        differing = [name for name, obj in op.responses.items() if obj != local]
         if not differing:
             op.result = dvv.decode(local)
-            self.answer(op)
+            self.respond(op)
             self._leave(op)
             return
         self._merge(op, differing)
         several = len(self._visibility.shown(op.result)) > 1
         if (several or op.flags & REPAIR_FIRST) and op.open:
-            stale = self._repair(op, list(op.answers))
+            stale = self._repair(op, list(op.responses))
             if stale:
                 self._stats["repairs_awaited"] += 1
                 op.repairing = True
                 self._await_repair(op, stale)
                 self._operations.wake(op, op.repair_due_ms)
                 return
-            self.answer(op)
+            self.respond(op)
         else:
-            self.answer(op)
-            self._repair(op, list(op.answers))
+            self.respond(op)
+            self._repair(op, list(op.responses))
         self._leave(op)
 
     def _merge(self, op: Get, differing: list[str]) -> None:
         op.step = self._turn.step
         clock = dvv.decode(op.local)
         for name in differing:
-            clock = dvv.merge(clock, dvv.decode(op.answers[name]))
+            clock = dvv.merge(clock, dvv.decode(op.responses[name]))
         if op.owner:
             op.local = self._replica.merge(op.partition, op.skey, dvv.encode(clock))
-            op.answers[self._me] = op.local
+            op.responses[self._me] = op.local
             clock = dvv.decode(op.local)
             self._stats["read_repairs_own"] += 1
         else:
@@ -510,7 +510,7 @@ class Reads:
         merged, register = op.local, op.register
         sent = []
         for name in names:
-            known = op.answers.get(name)  # None: not asked
+            known = op.responses.get(name)  # None: not asked
             if name == self._me or name not in op.owners or known == merged:
                 continue
             sent.append(name)
@@ -541,7 +541,7 @@ class Reads:
         if not op.repairing or sender not in op.waiting:
             return
         if message.obj:
-            op.answers[sender] = message.obj
+            op.responses[sender] = message.obj
             self._merge(op, [sender])
         self._repaired(op, sender)
 
@@ -549,10 +549,10 @@ class Reads:
         """Stop waiting for a peer's read repair."""
         del op.waiting[peer]
         if not op.waiting:
-            self.answer(op)
+            self.respond(op)
             self._operations.close(op)
 
-    def answer(self, op: Get) -> None:
+    def respond(self, op: Get) -> None:
         """Send the merged result to the client."""
         op.done = True
         op.repairing = False
@@ -566,17 +566,17 @@ class Reads:
             op.result = dvv.merge(op.result, dvv.decode(now))
         shown = self._visibility.told(op.result, op.newest)
         values = as_values(shown)
-        answered = op.acked[:]
+        responded = op.acked[:]
         if op.flags & EXPLAIN:
-            behind = [name for name in op.owners if op.answers.get(name, op.local) != op.local]
-            answered = explanations.told(op, behind)
+            behind = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
+            responded = explanations.told(op, behind)
         self.replies.reply(
             op.client,
             m.GetOk(
                 op.creq,
                 self._visibility.sealed(op.key, op.result),
                 values,
-                answered,
+                responded,
                 identical=int(dvv.are_identical(shown)),
             ),
             op.step,

@@ -205,13 +205,13 @@ class Operations:
 def check_levels(register: Ownership, **levels: int) -> None:
     """Reject consistency levels that are invalid or exceed the number of replicas."""
     owners = max(len(register.cur), len(register.next))
-    for name, asked in levels.items():
-        if asked > owners:
+    for name, requested in levels.items():
+        if requested > owners:
             raise Refused(
-                INVALID, f"{name}={asked} can never be met: this ring keeps {owners} replicas"
+                INVALID, f"{name}={requested} can never be met: this ring keeps {owners} replicas"
             )
-        if asked < ALL:
-            raise Refused(INVALID, f"{name}={asked} is not a valid consistency level")
+        if requested < ALL:
+            raise Refused(INVALID, f"{name}={requested} is not a valid consistency level")
 
 
 def as_values(shown: list[dvv.Value]) -> list[list[Any]]:

@@ -47,7 +47,7 @@ from dynamo.core.values.records import CHECK_BYTES, intact
 ROWS_MAX = 1_000  # examined per page, whatever the client's limit
 STEP_ROWS = 256  # a step starts no further page after examining this many
 PAGE_BYTES = 1 << 20  # of rows examined
-ANSWER_BYTES = 256 << 10  # of keys
+RESPONSE_BYTES = 256 << 10  # of keys
 QUEUE_MAX = 256
 
 Row = tuple[bytes, int, bytes]  # storage key, space, record
@@ -110,11 +110,11 @@ class Scanning:
             if deadline_ms <= self._turn.now_ms:
                 self._stats["expired"] += 1
                 continue
-            examined, read, answer = self._page(message)
+            examined, read, response = self._page(message)
             rows += examined
             size += read
-            if message.groups or not any(map(groups.is_grouped, answer.keys)):
-                self._relay.respond(client, answer)
+            if message.groups or not any(map(groups.is_grouped, response.keys)):
+                self._relay.respond(client, response)
             else:  # an old export must fail rather than omit them
                 text = "the scan includes key groups, which need client 0.4.0 or later"
                 self._relay.fail(client, message.req, INVALID, text)
@@ -127,16 +127,16 @@ class Scanning:
 
     # --- one page -----------------------------------------------------------------------------
 
-    def _page(self, asked: m.Scan) -> tuple[int, int, m.ScanIs]:
+    def _page(self, request: m.Scan) -> tuple[int, int, m.ScanIs]:
         """Return the response, and the number of rows and bytes examined."""
-        partition, start = asked.arc, asked.start
+        partition, start = request.arc, request.start
         low, high = ring.partition_range(partition)
-        if groups.is_prefix(head := groups.prefix_of(asked.match)):
+        if groups.is_prefix(head := groups.prefix_of(request.match)):
             first = ring.storage_key(head, self._table.partitions)
             low, high = max(low, first), min(high, first + sort_keys.END)
-        limit = min(asked.limit, ROWS_MAX)
+        limit = min(request.limit, ROWS_MAX)
         keys: list[bytes] = []
-        examined = size = answer = 0
+        examined = size = key_bytes = 0
         upto = b""
         # Grouped by key, so that a page never ends between a key's object row and its hint row.
         rows = self._rows(start + b"\0" if start else low, high, limit)
@@ -148,16 +148,20 @@ class Scanning:
                 named = bool(keys) and keys[-1] == key
                 if (
                     not named
-                    and groups.matches(key, asked.match)
+                    and groups.matches(key, request.match)
                     and self.shows(skey, space, record)
                 ):
                     keys.append(key)
-                    answer += len(key)
+                    key_bytes += len(key)
             limit -= 1
-            if limit <= 0 or size >= PAGE_BYTES or answer >= ANSWER_BYTES:
+            if limit <= 0 or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
                 upto = skey
                 break
-        return examined, size, m.ScanIs(asked.req, keys, upto, self._stamp(partition), asked.node)
+        return (
+            examined,
+            size,
+            m.ScanIs(request.req, keys, upto, self._stamp(partition), request.node),
+        )
 
     def _rows(self, start: bytes, end: bytes, limit: int) -> Iterator[Row]:
         """Lazily yield object rows and hint rows in key order."""

@@ -113,10 +113,10 @@ class Serving:
             return
         record, counts = self.copy.for_reader(partition, skey)
         if record[:CHECK_BYTES] == message.check:
-            answer = m.Fetched(message.req, SAME, int(counts), b"")
+            response = m.Fetched(message.req, SAME, int(counts), b"")
         else:
-            answer = m.Fetched(message.req, OBJECT, int(counts), record[CHECK_BYTES:])
-        self._replies.outbox.append((sender, answer))
+            response = m.Fetched(message.req, OBJECT, int(counts), record[CHECK_BYTES:])
+        self._replies.outbox.append((sender, response))
 
     def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
         """Report whether a put id was applied here, and return the row."""
@@ -130,7 +130,7 @@ class Serving:
         )
         self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
 
-    def answer_alone(self, client: Client, asked: m.Get, skey: bytes) -> bool:
+    def serve_direct_read(self, client: Client, request: m.Get, skey: bytes) -> bool:
         """Serve a direct read from the local replica. Returns False if it cannot count.
 
         The client queries the other replicas itself. No merge is needed if their checksums and
@@ -139,23 +139,23 @@ class Serving:
         partition = partition_of_storage_key(skey)
         register, replica = self._table.registers[partition], self._replica
         readers = register.readers
-        if self._me not in readers or asked.pr:
+        if self._me not in readers or request.pr:
             return False
         record = replica.record(skey)
         if not replica.counts_toward_r(partition, skey, record):
             return False
-        needed = level(asked.r, self._config.r, len(readers))
+        needed = level(request.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed
         context, values = b"", []
         identical = 0
-        if not asked.flags & BRIEF:
+        if not request.flags & BRIEF:
             clock = dvv.decode(record[CHECK_BYTES:])
-            context = self._visibility.sealed(asked.key, clock)
-            shown = self._visibility.told(clock, self._visibility.keeps_newest(asked.key))
+            context = self._visibility.sealed(request.key, clock)
+            shown = self._visibility.told(clock, self._visibility.keeps_newest(request.key))
             values = as_values(shown)
             identical = 1 if len(shown) > 1 and dvv.are_identical(shown) else 0
         check = record[:CHECK_BYTES]
         self._replies.reply(
-            client, m.GetOk(asked.req, context, values, [self._me], part, check, identical)
+            client, m.GetOk(request.req, context, values, [self._me], part, check, identical)
         )
         return True

@@ -121,19 +121,19 @@ class Writes:
 
     # --- validation and routing -----------------------------------------------------------------
 
-    def start(self, client: Client, asked: m.Put, deadline_ms: int, forwarded: bool) -> None:
+    def start(self, client: Client, request: m.Put, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a PUT, forward it to a replica or reject it."""
-        key = asked.key
+        key = request.key
         skey = ring.storage_key(key, self._table.partitions)
         register = self._table.registers[partition_of_storage_key(skey)]
         if not register.ver:
             raise self._routing.unheard()
-        checked = self._doubt_if_late(asked, deadline_ms)
+        checked = self._doubt_if_late(request, deadline_ms)
         op = self._operation(client, checked, deadline_ms, skey, register)
         if (
             op.once
             and checked.attempt
-            and self._outcome_unknown(op, self._begun_ms(asked, deadline_ms))
+            and self._outcome_unknown(op, self._begun_ms(request, deadline_ms))
         ):
             op.maybe = True
             self._refuse(
@@ -153,24 +153,24 @@ class Writes:
             fallback = partial(self._coordinate_as_fallback, op)
             self._forwarding.pass_on(client, checked, skey, deadline_ms, register, fallback)
 
-    def _begun_ms(self, asked: m.Put, deadline_ms: int) -> int:
+    def _begun_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
         most_ms = self._config.timeout_ms_max
-        return deadline_ms - (most_ms if asked.attempt else min(asked.timeout_ms, most_ms))
+        return deadline_ms - (most_ms if request.attempt else min(request.timeout_ms, most_ms))
 
-    def _doubt_if_late(self, asked: m.Put, deadline_ms: int) -> m.Put:
+    def _doubt_if_late(self, request: m.Put, deadline_ms: int) -> m.Put:
         """Treat a delayed first attempt as a retry, which looks up its put id before storing.
 
         The client may have retried elsewhere and made further writes since. One lookup avoids a
         second dot for a put that has been superseded (D5).
         """
         most_ms = self._config.timeout_ms_max
-        timeout_ms = asked.timeout_ms if asked.timeout_ms < most_ms else most_ms
+        timeout_ms = request.timeout_ms if request.timeout_ms < most_ms else most_ms
         age_ms = timeout_ms - (deadline_ms - self._turn.now_ms)
-        if asked.attempt or age_ms < LATE_MS or age_ms < timeout_ms // LATE_SHARE:
-            return asked
+        if request.attempt or age_ms < LATE_MS or age_ms < timeout_ms // LATE_SHARE:
+            return request
         self._stats["late_puts"] += 1
-        return replace(asked, attempt=1)
+        return replace(request, attempt=1)
 
     def _outcome_unknown(self, op: Put, begun_ms: int) -> bool:
         """Whether another attempt of an update may have been applied without this node knowing."""
@@ -186,13 +186,13 @@ class Writes:
     def _operation(
         self,
         client: Client,
-        asked: m.Put,
+        request: m.Put,
         deadline_ms: int,
         skey: bytes,
         register: Ownership,
     ) -> Put:
-        key, mode, w, pw, flags = asked.key, asked.mode, asked.w, asked.pw, asked.flags
-        payload = asked.value
+        key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
+        payload = request.value
         config = self._config
         if len(payload) > config.value_bytes_max:
             raise Refused(
@@ -200,11 +200,11 @@ class Writes:
                 f"the value has {len(payload)} bytes; the limit is {config.value_bytes_max}",
             )
         if (
-            len(asked.put_id) != PUT_ID_BYTES
+            len(request.put_id) != PUT_ID_BYTES
             or mode not in (CAUSAL, AUTO, BLIND)
-            or not 0 <= asked.ttl_ms < NEVER_MS
-            or not 0 <= asked.expires_ms < NEVER_MS
-            or not 0 <= asked.attempt <= ATTEMPTS_MAX  # each forwarding node increments it
+            or not 0 <= request.ttl_ms < NEVER_MS
+            or not 0 <= request.expires_ms < NEVER_MS
+            or not 0 <= request.attempt <= ATTEMPTS_MAX  # each forwarding node increments it
         ):
             raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
@@ -215,13 +215,13 @@ class Writes:
             raise Refused(
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
-        op = Put(client, asked.req, key, skey, register, (), deadline_ms, flags, len(payload))
+        op = Put(client, request.req, key, skey, register, (), deadline_ms, flags, len(payload))
         op.stage = self
         op.mode = mode
         op.newest = self._visibility.keeps_newest(key)
         try:
             op.context = (
-                unseal(self._visibility.secret, key, asked.context) if asked.context else {}
+                unseal(self._visibility.secret, key, request.context) if request.context else {}
             )
         except Malformed as error:
             raise Refused(BAD_CONTEXT, str(error)) from None
@@ -238,13 +238,13 @@ class Writes:
             shown = partial(self._visibility.told, newest=op.newest)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
             op.once = not op.update.repeatable
-        elif op.newest and flags & DELETE and asked.stamp_ms > 0:
-            op.update = Backdated(op.context, asked.stamp_ms)
+        elif op.newest and flags & DELETE and request.stamp_ms > 0:
+            op.update = Backdated(op.context, request.stamp_ms)
         op.value = (
-            asked.put_id,
+            request.put_id,
             dvv.MERGES if flags & UPDATE else check_plain(payload, flags),
             wall_ms,
-            (asked.expires_ms or wall_ms + asked.ttl_ms) if asked.ttl_ms else 0,
+            (request.expires_ms or wall_ms + request.ttl_ms) if request.ttl_ms else 0,
             payload,
         )
         return op
@@ -311,10 +311,10 @@ class Writes:
             timeout_ms = self._config.replica_timeout_ms
             op.expected_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
-        question = m.AskId(
+        lookup = m.AskId(
             op.req, left_ms, op.key, register.ver, register.phase, op.value[dvv.PUT_ID]
         )
-        self.replies.ahead.append((name, question))
+        self.replies.ahead.append((name, lookup))
 
     def on_id_is(self, sender: str, message: m.IdIs, born_ms: int) -> None:
         op = self._operations.pending.get(message.req)

@@ -20,16 +20,16 @@ def quorum(n: int) -> int:
     return n // 2 + 1
 
 
-def level(asked: int, own: int, owners: int) -> int:
+def level(requested: int, own: int, owners: int) -> int:
     """Convert a consistency level to a count, capped at `owners`.
 
-    `asked` is a count, QUORUM, ALL or DEFAULT. `own` is the cluster default, where 0 means a
+    `requested` is a count, QUORUM, ALL or DEFAULT. `own` is the cluster default, where 0 means a
     majority.
     """
-    count = asked or own
+    count = requested or own
     if count > 0:
         return count if count < owners else owners
-    return owners if asked == ALL else quorum(owners)
+    return owners if requested == ALL else quorum(owners)
 
 
 def of_ring(config: Config, owners: int) -> tuple[int, int]:

@@ -181,7 +181,7 @@ def _never_notice_amnesia(patcher: Patcher) -> None:
 @bug("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
 def siblings_kept_from_the_writer(patcher: Patcher) -> None:
     """A put's response covers siblings that it omits, so the next put overwrites them unread."""
-    real = Fanout._answer
+    real = Fanout._respond
 
     def answer(self: Fanout, op: Put) -> None:
         real(self, op)
@@ -190,7 +190,7 @@ def siblings_kept_from_the_writer(patcher: Patcher) -> None:
                 to, message = sent[-1]
                 sent[-1] = (to, replace(message, values=[]))
 
-    patcher.set(Fanout, "_answer", answer)
+    patcher.set(Fanout, "_respond", answer)
 
 
 @bug("D4", "I6", "I1", near=RACES)

@@ -241,7 +241,7 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
         context = self._visibility.sealed(op.key, op.result)
         self.replies.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
 
-    patcher.set(Reads, "answer", answer)
+    patcher.set(Reads, "respond", answer)
 
 
 # --- Reported outcomes ----------------------------------------------------------------------------
