@@ -109,7 +109,7 @@ class Components(Protocol):
     watching: Watching
     writes: Writes
 
-    def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
+    def on_replicate_ok(self, sender: str, message: m.ReplicateOk, sent_at_ms: int) -> None:
         """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
 
 

@@ -298,7 +298,7 @@ class Node:
     ) -> list[tuple[Any, Message]]:
         """Run a step up to its commit. The caller must call `commit` next.
 
-        `inbox` holds (sender, message, born_ms): a peer's name or a client's token (bytes), a
+        `inbox` holds (sender, message, sent_at_ms): a peer's name or a client's token (bytes), a
         decoded message, and `now_ms` minus its time in transit. Returns the (receiver, message)
         pairs that may be sent during the commit, or none if the commit will not wait for the disk.
 
@@ -356,12 +356,12 @@ class Node:
         clients, peers = self._client_handlers, self._peer_handlers
         in_doubt = self.replica.trust.in_doubt
         waited_ms = -1  # the longest queuing delay of a client request; -1 if there is none
-        for sender, message, born_ms in inbox:
+        for sender, message, sent_at_ms in inbox:
             kind = type(message)
             if type(sender) is bytes:
                 handler, timed, awakes = clients.get(kind, NOBODY)
-                if now_ms - born_ms > waited_ms:
-                    waited_ms = now_ms - born_ms
+                if now_ms - sent_at_ms > waited_ms:
+                    waited_ms = now_ms - sent_at_ms
             elif kind is m.Claim:  # may come from a clone, so it does not show that the node is up
                 handler, timed, awakes = peers[kind]
             else:
@@ -375,18 +375,18 @@ class Node:
                 if in_doubt and kind in OF_ROWS:
                     self.stats["held_back"] += 1
                     if len(self._held) < HELD_MAX:
-                        self._held.append((sender, message, born_ms))
+                        self._held.append((sender, message, sent_at_ms))
                     continue
                 handler, timed, awakes = peers.get(kind, NOBODY)
             if awakes:
                 self._wake(now_ms)
             if handler is None:
                 self.stats["unexpected"] += 1
-            elif timed and born_ms + message.timeout_ms <= now_ms:  # type: ignore[attr-defined]
+            elif timed and sent_at_ms + message.timeout_ms <= now_ms:  # type: ignore[attr-defined]
                 self.stats["expired"] += 1  # its sender has stopped waiting
             else:
                 try:
-                    handler(sender, message, born_ms)
+                    handler(sender, message, sent_at_ms)
                 except Malformed as error:
                     self.stats["malformed"] += 1
                     self.events.append(("malformed", kind.__name__, str(error)))
@@ -521,7 +521,7 @@ class Node:
 
     # --- interface for other components ----------------------------------------------------------
 
-    def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
+    def on_replicate_ok(self, sender: str, message: m.ReplicateOk, sent_at_ms: int) -> None:
         if message.req & OF_HINTS:
             self.hint_delivery.on_replicate_ok(sender, message)
         elif op := self.operations.pending.get(message.req):

@@ -51,7 +51,7 @@ TURN_BYTES = 8 << 20
 
 LIMITED: m.Kinds = frozenset((m.Put, m.Get, m.Scan, m.Range))
 
-Request = tuple[Any, m.Request, int]  # client, message, born_ms
+Request = tuple[Any, m.Request, int]  # client, message, sent_at_ms
 
 
 class Admission:

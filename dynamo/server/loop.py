@@ -416,8 +416,8 @@ class Server:
         if not claims and self._peers.is_ghost(sender, boot, now_ms):
             self._stats["frames_of_ghosts"] += 1
             messages = [message for message in messages if type(message) in FROM_GHOST]
-        born_ms = now_ms - self._ages.age_ms(sender, boot, sent_ms, now_ms)
-        inbox += [(sender, message, born_ms) for message in messages]
+        sent_at_ms = now_ms - self._ages.age_ms(sender, boot, sent_ms, now_ms)
+        inbox += [(sender, message, sent_at_ms) for message in messages]
 
     def _take_from_client(
         self,
@@ -434,8 +434,8 @@ class Server:
             if error.reason == "cluster":
                 self._reject_other_ring(client, frame, now_ms)
             return
-        born_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
-        self._timing.asked(client, messages, born_ms, now_ms)
+        sent_at_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
+        self._timing.asked(client, messages, sent_at_ms, now_ms)
         if self._guard is not None:
             messages = self._permitted(self._guard, client, public, messages, now_ms)
         self.hot_keys.sample(messages, now_ms)
@@ -446,7 +446,7 @@ class Server:
             elif type(message) is m.Backup:
                 self._saver.save(client, message.req, message.path)
             else:
-                inbox.append((client, message, born_ms))
+                inbox.append((client, message, sent_at_ms))
 
     def _permitted(
         self, guard: Guard, client: bytes, public: str, messages: list[m.Request], now_ms: int

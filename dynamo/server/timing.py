@@ -93,8 +93,8 @@ class Timing:
         self.turns = Durations()
         self.requests = {kind: Durations() for kind in KINDS}
 
-    def asked(self, client: bytes, messages: list[Any], born_ms: int, now_ms: int) -> None:
-        """Record requests that a client sent at `born_ms`."""
+    def asked(self, client: bytes, messages: list[Any], sent_at_ms: int, now_ms: int) -> None:
+        """Record requests that a client sent at `sent_at_ms`."""
         asked = self._asked
         if now_ms - asked.since_ms > self._hold_ms or asked.count > ASKED_MAX:
             self._before, self._asked = asked, _Asked(now_ms)
@@ -107,7 +107,7 @@ class Timing:
                     kinds = asked.kinds.setdefault(client, {})
                 kinds[message.req] = type(message)
             if not message.req & UNTIMED:
-                asked.times[client, message.req] = (type(message), born_ms)
+                asked.times[client, message.req] = (type(message), sent_at_ms)
 
     def answered(self, client: bytes, messages: list[Any], now_ms: int) -> None:
         """Record responses that are about to be sent."""
@@ -138,9 +138,9 @@ class Timing:
     def _time(self, request: tuple[bytes, int], now_ms: int) -> None:
         found = self._asked.times.pop(request, None) or self._before.times.pop(request, None)
         if found is not None:
-            kind, born_ms = found
+            kind, sent_at_ms = found
             if kind in KINDS:
-                self.requests[kind].add(now_ms - born_ms)
+                self.requests[kind].add(now_ms - sent_at_ms)
 
     @property
     def remembered(self) -> int:

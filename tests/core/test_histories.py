@@ -459,8 +459,8 @@ def test_empty_fallback_does_not_count_toward_r(monkeypatch):
 
     plain = Serving.on_fetch
 
-    def all_count(self, sender, message, born_ms):
-        plain(self, sender, message, born_ms)
+    def all_count(self, sender, message, sent_at_ms):
+        plain(self, sender, message, sent_at_ms)
         dest, answer = self._replies.outbox.pop()
         self._replies.outbox.append((dest, replace(answer, counts=1)))
 

@@ -130,7 +130,7 @@ class Changes:
             **verbs,
         }
 
-    def on_change(self, client: Any, message: m.Change, born_ms: int) -> None:
+    def on_change(self, client: Any, message: m.Change, sent_at_ms: int) -> None:
         """Apply a change and reply with its result, or with the reason for refusing it."""
         try:
             ok, answer = 1, self._answer(message.verb, message.body)

@@ -128,8 +128,8 @@ class Inspection:
             "repair": others.repair,
         }
 
-    def on_ring(self, client: Any, message: m.Ring, born_ms: int) -> None:
-        if self._relay.forward(client, message, born_ms):
+    def on_ring(self, client: Any, message: m.Ring, sent_at_ms: int) -> None:
+        if self._relay.forward(client, message, sent_at_ms):
             return
         config, table = self._config, self._table
         if self._packed[0] != table.changes:
@@ -158,8 +158,8 @@ class Inspection:
         )
         self._relay.respond(client, response)
 
-    def on_status(self, client: Any, message: m.Status, born_ms: int) -> None:
-        if self._relay.forward(client, message, born_ms):
+    def on_status(self, client: Any, message: m.Status, sent_at_ms: int) -> None:
+        if self._relay.forward(client, message, sent_at_ms):
             return
         what = message.what
         answer: object

@@ -275,7 +275,7 @@ class Exchange:
             peer,
         )
 
-    def on_state_is(self, sender: str, message: m.StateIs, born_ms: int) -> None:
+    def on_state_is(self, sender: str, message: m.StateIs, sent_at_ms: int) -> None:
         partition_ids, _, peer = self._answered(message.req, sender)
         if peer is None:
             return
@@ -290,11 +290,11 @@ class Exchange:
         for partition in partition_ids:
             # `sync_status` is not updated: an unsynced replica also needs the put ids and ballots,
             # which only ROOTS_ARE carries.
-            peer.partition_ids[partition] = born_ms
+            peer.partition_ids[partition] = sent_at_ms
             peer.moving.pop(partition, None)
             peer.keys.pop(partition, None)
 
-    def on_roots_are(self, sender: str, message: m.RootsAre, born_ms: int) -> None:
+    def on_roots_are(self, sender: str, message: m.RootsAre, sent_at_ms: int) -> None:
         differ = {partition: None for partition in message.differing if type(partition) is int}
         doubted = {partition: None for partition in message.unsynced if type(partition) is int}
         missing = {partition: None for partition in message.unknown if type(partition) is int}
@@ -302,7 +302,7 @@ class Exchange:
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, evidence = copy.partition not in differ, copy.partition not in doubted
-            self.copies.found(copy, sender, equal, evidence and known, born_ms)  # M3: retried
+            self.copies.found(copy, sender, equal, evidence and known, sent_at_ms)  # M3: retried
             if equal and evidence and known:
                 self.sync_status.remember(copy.partition, sender)
             self.stir()
@@ -319,9 +319,9 @@ class Exchange:
             if partition in other:
                 continue
             if partition in differ:
-                self._differs(sender, peer, partition, sure, born_ms)
+                self._differs(sender, peer, partition, sure, sent_at_ms)
             else:
-                peer.found_equal(partition, born_ms)
+                peer.found_equal(partition, sent_at_ms)
                 self.sync_status.compared(partition, sender, partition not in peer.unsynced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:

@@ -56,7 +56,7 @@ class ExchangeReplies:
         self._sync_status = context.component(SyncStatus)
         self._peer_progress = context.component(PeerProgress)
 
-    def on_state(self, sender: str, message: m.State, born_ms: int) -> None:
+    def on_state(self, sender: str, message: m.State, sent_at_ms: int) -> None:
         """Report whether the roots of all shared partitions match the sender's."""
         peer = self._peer_progress.peers.get(sender)
         same = peer is not None and self._peer_progress.state(peer)[1] == message.hash
@@ -66,7 +66,7 @@ class ExchangeReplies:
         ]
         self._outbox.append((sender, m.StateIs(message.req, int(same), unsynced)))
 
-    def on_roots(self, sender: str, message: m.Roots, born_ms: int) -> None:
+    def on_roots(self, sender: str, message: m.Roots, sent_at_ms: int) -> None:
         """Report which roots differ, plus put ids and ballots for an unsynced replica."""
         theirs = message.roots
         trees, evidence = self._replica.trees, self._sync_status
@@ -82,7 +82,7 @@ class ExchangeReplies:
         answer = m.RootsAre(message.req, differing, unsynced, ballots, dead, unknown)
         self._outbox.append((sender, answer))
 
-    def on_parents(self, sender: str, message: m.Parents, born_ms: int) -> None:
+    def on_parents(self, sender: str, message: m.Parents, sent_at_ms: int) -> None:
         """Respond with the leaves under every parent that differs."""
         partition = message.arc
         if not 0 <= partition < self._config.partitions or len(message.parents) != GROUP_BYTES:
@@ -95,7 +95,7 @@ class ExchangeReplies:
         counts = int(self._sync_status.counts(partition))
         self._outbox.append((sender, m.Leaves(message.req, int(known), counts, groups)))
 
-    def on_keys(self, sender: str, message: m.Keys, born_ms: int) -> None:
+    def on_keys(self, sender: str, message: m.Keys, sent_at_ms: int) -> None:
         """Compare a page and return the wanted keys, the objects the sender lacks and a cursor."""
         low, high = (
             ring.partition_range(message.arc)

@@ -198,24 +198,26 @@ class Schedule:
         self._peer_progress.stir()
         return walk if self._goes_on(walk) else None
 
-    def on_leaves(self, sender: str, message: m.Leaves, born_ms: int) -> None:
+    def on_leaves(self, sender: str, message: m.Leaves, sent_at_ms: int) -> None:
         walk = self._answered(message.req, sender)
         if walk is not None:
-            self._walks.on_leaves(walk, message, born_ms)
-            self._advance(walk, 0, 0, born_ms)
+            self._walks.on_leaves(walk, message, sent_at_ms)
+            self._advance(walk, 0, 0, sent_at_ms)
 
-    def on_keys_are(self, sender: str, message: m.KeysAre, born_ms: int) -> None:
+    def on_keys_are(self, sender: str, message: m.KeysAre, sent_at_ms: int) -> None:
         self._patience.came(sender, message.req)
         walk = self._answered(message.req, sender)
         if walk is not None:
             rows, before = walk.rows, walk.bytes
-            if born_ms - walk.asked_ms < WALK_TIMEOUT_MS:
+            if sent_at_ms - walk.asked_ms < WALK_TIMEOUT_MS:
                 self._patience.is_quick(sender)
             self._walks.on_keys_are(walk, message)
             if walk.copying:
                 self.stats["copied_rows"] += walk.rows - rows
                 self.stats["copied_bytes"] += walk.bytes - before
-            self._advance(walk, len(message.want) + len(message.objs), walk.bytes - before, born_ms)
+            self._advance(
+                walk, len(message.want) + len(message.objs), walk.bytes - before, sent_at_ms
+            )
 
     def _advance(self, walk: Walk, rows: int, size: int, now_ms: int) -> None:
         if not walk.copying:

@@ -61,11 +61,11 @@ class Bootstrap:
             context.store.put(RING, KEY, stored)
             self._disk = int.from_bytes(stored, "big")
 
-    def on_ask(self, sender: str, message: m.AskFounder, born_ms: int) -> None:
+    def on_ask(self, sender: str, message: m.AskFounder, sent_at_ms: int) -> None:
         reply = m.FounderIs(message.round, self._disk, self._founders, self._settings)
         self._outbox.append((sender, reply))
 
-    def on_founder(self, sender: str, message: m.FounderIs, born_ms: int) -> None:
+    def on_founder(self, sender: str, message: m.FounderIs, sent_at_ms: int) -> None:
         if message.round != self._round or sender not in self._founders:
             return
         if (message.founders, message.settings) == (self._founders, self._settings):

@@ -241,10 +241,10 @@ class FailureDetector:
             peer.probe_due_ms = self._ran_ms  # silence is measured from a probe
             self._set_timer(name, peer, self._ran_ms)
 
-    def on_ping(self, sender: str, message: m.Ping, born_ms: int) -> None:
+    def on_ping(self, sender: str, message: m.Ping, sent_at_ms: int) -> None:
         self._outbox.append((sender, m.Pong(message.seq, self.wall_ms)))
 
-    def on_pong(self, sender: str, message: m.Pong, born_ms: int) -> None:
+    def on_pong(self, sender: str, message: m.Pong, sent_at_ms: int) -> None:
         """Handle a probe response, relaying it if the probe was indirect."""
         config = self._config
         if (peer := self._peers.get(sender)) is not None:
@@ -252,20 +252,20 @@ class FailureDetector:
             if sender in self.locked_out:
                 self.locked_out.remove(sender)
                 self.heard(sender, self._turn.now_ms)
-            # `born_ms` excludes queueing delay, which belongs in the round-trip time.
-            self.links.answered(sender, message.seq, max(born_ms, peer.heard_ms))
+            # `sent_at_ms` excludes queueing delay, which belongs in the round-trip time.
+            self.links.answered(sender, message.seq, max(sent_at_ms, peer.heard_ms))
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
-            if 0 <= born_ms - peer.sent_ms <= late_ms:
-                self.clocks.told(sender, message.wall_ms, born_ms)
+            if 0 <= sent_at_ms - peer.sent_ms <= late_ms:
+                self.clocks.told(sender, message.wall_ms, sent_at_ms)
         relay = self._relays.get(message.seq)
         if relay is not None and relay[2] == sender:
             asker, seq, target, due_ms = self._relays.pop(message.seq)
-            if born_ms < due_ms:
+            if sent_at_ms < due_ms:
                 self._outbox.append((asker, m.PongFor(seq, target)))
 
-    def on_ping_for(self, sender: str, message: m.PingFor, born_ms: int) -> None:
+    def on_ping_for(self, sender: str, message: m.PingFor, sent_at_ms: int) -> None:
         """Probe a node on behalf of a peer that could not reach it."""
         target = message.target
         if sender not in self._peers or target not in self._peers or target == sender:
@@ -274,14 +274,19 @@ class FailureDetector:
         self._seq += 1
         if len(self._relays) >= RELAYS_MAX:
             self._relays.popitem(last=False)
-        self._relays[self._seq] = (sender, message.seq, target, born_ms + self._config.suspicion_ms)
+        self._relays[self._seq] = (
+            sender,
+            message.seq,
+            target,
+            sent_at_ms + self._config.suspicion_ms,
+        )
         self._outbox.append((target, m.Ping(self._seq)))
 
-    def on_pong_for(self, sender: str, message: m.PongFor, born_ms: int) -> None:
+    def on_pong_for(self, sender: str, message: m.PongFor, sent_at_ms: int) -> None:
         """Handle a successful indirect probe: the peer is alive but not directly reachable."""
         peer = self._peers.get(message.target)
         if peer is not None and peer.asked_seq == message.seq and peer.probed_ms >= 0:
-            peer.vouched_ms = max(peer.vouched_ms, born_ms)
+            peer.vouched_ms = max(peer.vouched_ms, sent_at_ms)
             self.stats["peers_vouched_for"] += 1
 
     # --- probes and silence -------------------------------------------------------------------

@@ -267,7 +267,7 @@ class Gossip:
 
     # --- incoming messages ------------------------------------------------------------------------
 
-    def on_gossip(self, sender: str, message: m.Gossip, born_ms: int) -> None:
+    def on_gossip(self, sender: str, message: m.Gossip, sent_at_ms: int) -> None:
         if not self._listens_to(sender, message.promise, message.life, message.level):
             return
         same = self._met[sender].same = message.hash == self._cluster.hash
@@ -276,7 +276,7 @@ class Gossip:
         else:
             self._send_hashes(sender)
 
-    def on_buckets(self, sender: str, message: m.Buckets, born_ms: int) -> None:
+    def on_buckets(self, sender: str, message: m.Buckets, sent_at_ms: int) -> None:
         if not self._listens_to(sender, message.promise, message.life, message.level):
             return
         theirs = self._hashes(message.hashes)
@@ -301,7 +301,7 @@ class Gossip:
             items.append(self._own_record())
         self._send_items(sender, LAST if whole else PART, items, sent)
 
-    def on_items(self, sender: str, message: m.Items, born_ms: int) -> None:
+    def on_items(self, sender: str, message: m.Items, sent_at_ms: int) -> None:
         items = message.items
         if len(items) > ITEMS_MAX or not all(_is_pair(entry) for entry in items):
             raise Malformed("cluster state must be a list of keys and items")

@@ -44,12 +44,12 @@ class RingTime:
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
         self._decide()
 
-    def told(self, peer: str, wall_ms: int, born_ms: int) -> None:
-        """Record that a peer's wall clock read `wall_ms` at local monotonic time `born_ms`."""
+    def told(self, peer: str, wall_ms: int, sent_at_ms: int) -> None:
+        """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`."""
         if wall_ms < SET_MS:
             self._offsets.pop(peer, None)
         else:
-            self._offsets[peer] = wall_ms - born_ms
+            self._offsets[peer] = wall_ms - sent_at_ms
         self._decide()
 
     def _decide(self) -> None:

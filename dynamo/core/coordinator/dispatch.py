@@ -48,11 +48,11 @@ class Dispatch:
         self._pacer = context.component(Pacer)
         self._releases = self._gossip.releases
 
-    def on_request(self, client: Client, request: m.Put | m.Get, born_ms: int) -> None:
+    def on_request(self, client: Client, request: m.Put | m.Get, sent_at_ms: int) -> None:
         """PUT or GET from a client of this node."""
-        self._begin(client, request, born_ms, forwarded=False)
+        self._begin(client, request, sent_at_ms, forwarded=False)
 
-    def on_forward(self, sender: str, message: m.Forward, born_ms: int) -> None:
+    def on_forward(self, sender: str, message: m.Forward, sent_at_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""
         req = message.req
         request: m.Put | m.Get = unpack(message.request, FORWARDED)
@@ -61,18 +61,18 @@ class Dispatch:
             partition = ring.partition_of(request.key, self._table.partitions)
             if self._routing.stale(sender, req, partition, message.ver, message.phase):
                 return
-        self._begin((sender, req), request, born_ms, forwarded=True)
+        self._begin((sender, req), request, sent_at_ms, forwarded=True)
 
     def _begin(
         self,
         client: Client,
         request: m.Put | m.Get,
-        born_ms: int,
+        sent_at_ms: int,
         forwarded: bool,
         paced: bool = False,
     ) -> None:
         most_ms = self._config.timeout_ms_max
-        deadline_ms = born_ms + (request.timeout_ms if request.timeout_ms < most_ms else most_ms)
+        deadline_ms = sent_at_ms + (request.timeout_ms if request.timeout_ms < most_ms else most_ms)
         if deadline_ms <= self._turn.now_ms:
             self._stats["expired"] += 1  # the client has given up
             return
@@ -85,7 +85,7 @@ class Dispatch:
                 and not paced
                 and (request.flags & m.UPDATE or request.value[:1] == CONVERGENT)
             ):
-                start = partial(self._begin, client, request, born_ms, forwarded, True)
+                start = partial(self._begin, client, request, sent_at_ms, forwarded, True)
                 self._pacer.submit(client, request, deadline_ms, start)
                 return
             if self._cluster.properties:  # of any bucket

@@ -49,7 +49,7 @@ class EpochCheck:
         self._replies = context.component(Replies)
         self._table = context.component(Table)
 
-    def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
+    def on_refused(self, sender: str, message: m.Refused, sent_at_ms: int) -> None:
         """Adopt the peer's ownership record or send it ours, then retry."""
         partition = message.arc
         # A node that does not know the partition yet rejects with an empty record.

@@ -234,7 +234,7 @@ class Forwarding:
         )
         op.silent(self._turn.now_ms)
 
-    def on_forwarded(self, sender: str, message: m.Forwarded, born_ms: int) -> None:
+    def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Forward) or sender not in op.waiting:
             return

@@ -77,11 +77,11 @@ class Ranges:
         self._pages = context.component(GroupPages)
         self._table = context.component(Table)
 
-    def on_range(self, client: bytes, request: m.Range, born_ms: int) -> None:
+    def on_range(self, client: bytes, request: m.Range, sent_at_ms: int) -> None:
         """Start a listing, or reject it."""
         head = ring.storage_key(request.key, self._table.partitions)
         register = self._table.registers[partition_of_storage_key(head)]
-        deadline_ms = born_ms + min(request.timeout_ms, self._config.timeout_ms_max)
+        deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
         size = len(request.span.low) + len(request.span.high)
         op = Listing(client, request.req, request.key, head, register, (), deadline_ms, 0, size)
         op.request, op.ranges = request, self
@@ -152,7 +152,7 @@ class Ranges:
         )
         return page if counts else None
 
-    def on_list(self, sender: str, request: m.ListRange, born_ms: int) -> None:
+    def on_list(self, sender: str, request: m.ListRange, sent_at_ms: int) -> None:
         """List a page for another coordinator."""
         if not _is_valid(request):
             raise m.Malformed("LIST_RANGE needs a group and a limit of 1 or more")
@@ -165,7 +165,7 @@ class Ranges:
             listed = m.RangeListed(request.req, keys, upto, page is not None, largest)
             self._replies.outbox.append((sender, listed))
 
-    def on_listed(self, sender: str, listed: m.RangeListed, born_ms: int) -> None:
+    def on_listed(self, sender: str, listed: m.RangeListed, sent_at_ms: int) -> None:
         """Record a replica's page."""
         op = self._operations.pending.get(listed.req)
         if isinstance(op, Listing) and sender in op.waiting:

@@ -416,7 +416,7 @@ class Reads:
 
     # --- responses --------------------------------------------------------------------------------
 
-    def on_fetched(self, sender: str, message: m.Fetched, born_ms: int) -> None:
+    def on_fetched(self, sender: str, message: m.Fetched, sent_at_ms: int) -> None:
         """Record a response, and respond to the client at R."""
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Get) or sender not in op.waiting or op.repairing:

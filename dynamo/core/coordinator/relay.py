@@ -45,7 +45,7 @@ class Relay:
         # The components that serve relayed requests. They reply with `respond` or `fail`.
         self.handlers: dict[type[m.Message], Callable[[Any, Any, int], None]] = {}
 
-    def forward(self, client: Any, message: Relayable, born_ms: int) -> bool:
+    def forward(self, client: Any, message: Relayable, sent_at_ms: int) -> bool:
         """Relay or reject a request for another node. Returns False if it is for this one."""
         target, cluster = message.node, self._cluster
         if target in ("", cluster.name):
@@ -58,10 +58,10 @@ class Relay:
             text = f"a status request with via= needs {SINCE[RELAYED_STATUS]} or later on {target}"
             self.fail(client, message.req, INVALID, text)
         else:
-            self._send(client, message, born_ms)
+            self._send(client, message, sent_at_ms)
         return True
 
-    def _send(self, client: Any, message: Relayable, born_ms: int) -> None:
+    def _send(self, client: Any, message: Relayable, sent_at_ms: int) -> None:
         if len(self._pending) >= RELAYS_MAX:
             del self._pending[next(iter(self._pending))]
         request = pack(message)
@@ -69,17 +69,17 @@ class Relay:
         # The checksum keeps a response from before a restart from matching another request.
         req = self._count << 32 | crc32(request)
         self._pending[message.node, req] = client
-        deadline_ms = born_ms + min(message.timeout_ms, self._config.timeout_ms_max)
+        deadline_ms = sent_at_ms + min(message.timeout_ms, self._config.timeout_ms_max)
         left_ms = max(deadline_ms - self._cluster.turn.now_ms, 1)
         self._replies.outbox.append((message.node, m.RelayScan(req, left_ms, request)))
 
-    def on_relay(self, sender: str, message: m.RelayScan, born_ms: int) -> None:
+    def on_relay(self, sender: str, message: m.RelayScan, sent_at_ms: int) -> None:
         """Serve a request that another node relays. It is never relayed a second time."""
         request: Relayable = unpack(message.request, _REQUESTS)
         if request.node == self._cluster.name:
-            self.handlers[type(request)]((sender, message.req), request, born_ms)
+            self.handlers[type(request)]((sender, message.req), request, sent_at_ms)
 
-    def on_relayed(self, sender: str, message: m.RelayedScan, born_ms: int) -> None:
+    def on_relayed(self, sender: str, message: m.RelayedScan, sent_at_ms: int) -> None:
         """Pass a node's response on to the client."""
         if (client := self._pending.pop((sender, message.req), None)) is not None:
             self.respond(client, unpack(message.answer, _RESPONSES))

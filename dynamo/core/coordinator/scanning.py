@@ -71,7 +71,7 @@ class Scanning:
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
         self._relay.handlers[m.Scan] = self.on_scan
 
-    def on_scan(self, client: Any, message: m.Scan, born_ms: int) -> None:
+    def on_scan(self, client: Any, message: m.Scan, sent_at_ms: int) -> None:
         """Queue a scan request or reject it."""
         refusal = self._refusal(message.arc, message.start, message.limit)
         closed = self._cluster.closed
@@ -79,14 +79,14 @@ class Scanning:
             self._relay.fail(client, message.req, *closed)
         elif refusal:
             self._relay.fail(client, message.req, INVALID, refusal)
-        elif self._relay.forward(client, message, born_ms):
+        elif self._relay.forward(client, message, sent_at_ms):
             return
         elif len(self._queue) >= QUEUE_MAX:
             text = f"{self._me} has {QUEUE_MAX} scan pages queued"
             self._relay.fail(client, message.req, OVERLOADED, text)
         else:
             wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
-            self._queue.append((client, message, born_ms + wait_ms))
+            self._queue.append((client, message, sent_at_ms + wait_ms))
 
     def _refusal(self, partition: int, start: bytes, limit: int) -> str:
         partitions = self._table.partitions

@@ -60,7 +60,7 @@ class Serving:
         self._table = context.component(Table)
         self.copy = context.component(LocalCopy)
 
-    def on_replicate(self, sender: str, message: m.Replicate, born_ms: int) -> None:
+    def on_replicate(self, sender: str, message: m.Replicate, sent_at_ms: int) -> None:
         """Store an object from another node, as a replica or as a hint."""
         req, hint_target, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
@@ -105,7 +105,7 @@ class Serving:
             returned = b"" if result == obj else result
             self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned)))
 
-    def on_fetch(self, sender: str, message: m.Fetch, born_ms: int) -> None:
+    def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
         """Return the local object and whether it counts toward R."""
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)
@@ -118,7 +118,7 @@ class Serving:
             response = m.Fetched(message.req, OBJECT, int(counts), record[CHECK_BYTES:])
         self._replies.outbox.append((sender, response))
 
-    def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
+    def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
         """Report whether a put id was applied here, and return the row."""
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)

@@ -38,7 +38,7 @@ class Watching:
         self._table_changes = self._table.changes
         self._review_ms = 0
 
-    def on_wait(self, client: bytes, request: m.Wait, born_ms: int) -> None:
+    def on_wait(self, client: bytes, request: m.Wait, sent_at_ms: int) -> None:
         """Handle a WAIT. A client whose request is rejected polls instead."""
         if not request.key or groups.key_bytes(request.key) > self._config.key_bytes_max:
             self._replies.fail(client, request.req, m.INVALID, "the key is empty or too long")

@@ -316,7 +316,7 @@ class Writes:
         )
         self.replies.ahead.append((name, lookup))
 
-    def on_id_is(self, sender: str, message: m.IdIs, born_ms: int) -> None:
+    def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Put) or not op.asking or sender not in op.waiting:
             return

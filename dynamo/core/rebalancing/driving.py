@@ -236,7 +236,7 @@ class Driver:
             self._outbox.append((name, m.Goal(partition, goal.ver, goal.tie, list(goal.owners))))
         self._outbox.append((name, m.Register(req, partition, *register.fields)))
 
-    def on_goal(self, sender: str, message: m.Goal, born_ms: int) -> None:
+    def on_goal(self, sender: str, message: m.Goal, sent_at_ms: int) -> None:
         """Learn a goal from the node driving the move, without waiting for gossip."""
         self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
@@ -332,7 +332,7 @@ class Driver:
         else:
             move.refusals[name] = code
 
-    def on_promised(self, sender: str, message: m.Promised, born_ms: int) -> None:
+    def on_promised(self, sender: str, message: m.Promised, sent_at_ms: int) -> None:
         move = self.active.get(message.arc)
         if move is None or move.req != message.req or move.stage != PROMISE or move.attempt is None:
             return
@@ -444,7 +444,7 @@ class Driver:
         if len(self._electors(register)) - barred < self._fence(register):
             self._propose(move, register.next)
 
-    def on_voted(self, sender: str, message: m.Voted, born_ms: int) -> None:
+    def on_voted(self, sender: str, message: m.Voted, sent_at_ms: int) -> None:
         move = self.active.get(message.arc)
         if (
             move is None
@@ -477,7 +477,7 @@ class Driver:
             if name not in move.confirmed:
                 self._teach(name, move.partition, move.task.register, move.req)
 
-    def on_registered(self, sender: str, message: m.Registered, born_ms: int) -> None:
+    def on_registered(self, sender: str, message: m.Registered, sent_at_ms: int) -> None:
         register = rules.told(self._cluster, message)
         req, partition = message.req, message.arc
         self._cluster.adopt(partition, register)

@@ -343,7 +343,7 @@ class RowHandover:
 
     # --- responses
 
-    def on_offered(self, sender: str, message: m.Offered, born_ms: int) -> None:
+    def on_offered(self, sender: str, message: m.Offered, sent_at_ms: int) -> None:
         """Handle a replica's durable acknowledgement and its list of wanted keys."""
         req = message.req
         walk = self._walk(req)
@@ -385,7 +385,7 @@ class RowHandover:
 
     # --- offers from other nodes
 
-    def on_offer(self, sender: str, message: m.Offer, born_ms: int) -> None:
+    def on_offer(self, sender: str, message: m.Offer, sent_at_ms: int) -> None:
         """Store the offered objects and respond with the keys still wanted."""
         req, partition, objs = message.req, message.arc, message.objs
         cluster, table = self._cluster, self._cluster.table

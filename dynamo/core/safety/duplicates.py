@@ -171,7 +171,7 @@ class Duplicates:
 
     # --- incoming claims
 
-    def on_claim(self, sender: str, claim: m.Claim, born_ms: int) -> None:
+    def on_claim(self, sender: str, claim: m.Claim, sent_at_ms: int) -> None:
         """Handle a direct or relayed claim to a node name."""
         _check(claim)
         # A node that does not know the members yet must still learn its previous address.
@@ -179,7 +179,7 @@ class Duplicates:
         if sender != claim.name and not self._cluster.belongs(sender) and not informs:
             return
         if claim.name != self._me.name:
-            self._note(claim, born_ms)
+            self._note(claim, sent_at_ms)
             if sender == claim.name:
                 self._pass_on(claim)
             return
@@ -190,7 +190,7 @@ class Duplicates:
         ):
             raise Malformed("CLAIM has a counter that is too far ahead")
         if claim.ident != self._ident and claim.client != own.client:
-            self._face(claim, born_ms)
+            self._face(claim, sent_at_ms)
 
     def _note(self, claim: m.Claim, now_ms: int) -> bool:
         """Record a claim, and return whether its address is new for that name."""

@@ -319,7 +319,7 @@ class Acceptor:
         self._cluster = context.component(ClusterState)
         self.ballots = context.component(Ballots)
 
-    def on_register(self, sender: str, message: m.Register, born_ms: int) -> None:
+    def on_register(self, sender: str, message: m.Register, sent_at_ms: int) -> None:
         """Adopt an ownership record and report the current one once it is on disk."""
         register = told(self._cluster, message)
         partition = message.arc
@@ -330,10 +330,10 @@ class Acceptor:
             self._outbox.append((sender, m.Registered(message.req, partition, *held, promised)))
             self._cluster.turn.sync = True
 
-    def on_promise(self, sender: str, message: m.Promise, born_ms: int) -> None:
+    def on_promise(self, sender: str, message: m.Promise, sent_at_ms: int) -> None:
         self._reply(sender, self.promise(message))
 
-    def on_vote(self, sender: str, message: m.Vote, born_ms: int) -> None:
+    def on_vote(self, sender: str, message: m.Vote, sent_at_ms: int) -> None:
         self._reply(sender, self.vote(message))
 
     def _reply(self, sender: str, answer: m.Promised | m.Voted) -> None:

@@ -285,7 +285,7 @@ class TombstoneGC:
         self._next_ms = now_ms + self._config.quiet_ms
         self.stats["sweeps"] += 1
 
-    def on_swept(self, sender: str, message: m.Swept, born_ms: int) -> None:
+    def on_swept(self, sender: str, message: m.Swept, sent_at_ms: int) -> None:
         """Record a member's response to a sweep."""
         sweep = self._sweep
         if sweep is None or sweep.number != message.req or sender not in sweep.waiting:
@@ -300,7 +300,7 @@ class TombstoneGC:
                 self._marks.lift(partition, mark)
         self._due_ms = 0
 
-    def on_sweep(self, sender: str, message: m.Sweep, born_ms: int) -> None:
+    def on_sweep(self, sender: str, message: m.Sweep, sent_at_ms: int) -> None:
         """Report the partitions for which this node blocks garbage collection."""
         for row in message.arcs:
             if type(row) is not list or list(map(type, row)) != [int] * 4 or row[3] >= MARK_MAX:
@@ -409,7 +409,7 @@ class TombstoneGC:
             question = m.Bury(page.req, wait_ms, page.partition, *register.epoch, sweep, mark, rows)
             self._outbox += [(name, question) for name in page.waiting]
 
-    def on_buried(self, sender: str, message: m.Buried, born_ms: int) -> None:
+    def on_buried(self, sender: str, message: m.Buried, sent_at_ms: int) -> None:
         """Handle a replica's list of rows that can be, or have been, purged."""
         page = self._page
         if page is None or page.req != message.req or sender not in page.waiting:
@@ -426,7 +426,7 @@ class TombstoneGC:
                 page.waiting.clear()
         self._due_ms = 0
 
-    def on_bury(self, sender: str, message: m.Bury, born_ms: int) -> None:
+    def on_bury(self, sender: str, message: m.Bury, sent_at_ms: int) -> None:
         """Confirm which rows can be purged, or purge them."""
         partition = message.arc
         for row in message.rows:

@@ -195,7 +195,7 @@ class Deletions:
         clock = dvv.merge(dvv.decode(known or b""), _bare(dvv.decode(obj)))
         self._store.put(ERASED, key, dvv.encode(clock) if len(clock) <= ACTORS_MAX else b"")
 
-    def on_ask(self, sender: str, message: m.AskDeleted, born_ms: int) -> None:
+    def on_ask(self, sender: str, message: m.AskDeleted, sent_at_ms: int) -> None:
         """Tell a removed node which of its keys were deleted since, and what is known of them."""
         partition = message.arc
         cluster, table = self._cluster, self._cluster.table

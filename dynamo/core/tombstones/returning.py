@@ -213,7 +213,7 @@ class Returning:
             question = self._question(page.req, page.partition, list(page.keys))
             self._outbox += [(name, question) for name in page.waiting]
 
-    def on_deleted(self, sender: str, message: m.DeletedAre, born_ms: int) -> None:
+    def on_deleted(self, sender: str, message: m.DeletedAre, sent_at_ms: int) -> None:
         """Handle a replica's list of deleted keys."""
         if not 0 <= message.arc < self._config.partitions or message.mark >= MARK_MAX:
             raise Malformed("DELETED_ARE has an invalid partition or mark")

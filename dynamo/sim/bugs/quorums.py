@@ -185,9 +185,9 @@ def empty_stand_in_counts(patcher: Patcher) -> None:
     """A 'not found' from a non-replica counts towards the read quorum."""
     real = Serving.on_fetch
 
-    def on_fetch(self: Serving, sender: str, message: Any, born_ms: int) -> None:
+    def on_fetch(self: Serving, sender: str, message: Any, sent_at_ms: int) -> None:
         before = len(self._replies.outbox)
-        real(self, sender, message, born_ms)
+        real(self, sender, message, sent_at_ms)
         for at in range(before, len(self._replies.outbox)):
             to, answer = self._replies.outbox[at]
             if isinstance(answer, m.Fetched):
@@ -252,11 +252,11 @@ def second_refusal_passed_on(patcher: Patcher) -> None:
     """A second replica's rejection is reported while the slow first replica stores the put."""
     real = Forwarding.on_forwarded
 
-    def on_forwarded(self: Forwarding, sender: str, message: Any, born_ms: int) -> None:
+    def on_forwarded(self: Forwarding, sender: str, message: Any, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
         if op is not None and sender in op.waiting:
             op.waiting = {sender: ""}
-        real(self, sender, message, born_ms)
+        real(self, sender, message, sent_at_ms)
 
     patcher.set(Forwarding, "on_forwarded", on_forwarded)
 

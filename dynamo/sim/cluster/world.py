@@ -451,9 +451,9 @@ class World:
                 if ghost:
                     self.mark("frame of a ghost")
                     messages = [message for message in messages if type(message) in m.FROM_GHOST]
-            born_ms = clock_ms - age_ms(sender, boot, sent_ms, clock_ms)
+            sent_at_ms = clock_ms - age_ms(sender, boot, sent_ms, clock_ms)
             for message in messages:
-                inbox.append((token, message, born_ms))
+                inbox.append((token, message, sent_at_ms))
         return inbox
 
     def _examine(self, host: Host, node: Node) -> None:

@@ -68,9 +68,9 @@ class Point(NamedTuple):
 def _dropped(real: Real, roll: Roll) -> Real:
     """The message is lost just before it is handled."""
 
-    def handle(self: Any, sender: str, message: m.Message, born_ms: int) -> None:
+    def handle(self: Any, sender: str, message: m.Message, sent_at_ms: int) -> None:
         if not roll():
-            real(self, sender, message, born_ms)
+            real(self, sender, message, sent_at_ms)
 
     return handle
 
@@ -101,8 +101,8 @@ def _hint_refused(real: Real, roll: Roll) -> Real:
 def _whole_object(real: Real, roll: Roll) -> Real:
     """A fetch by checksum returns the whole object, even though it is unchanged."""
 
-    def on_fetch(self: Serving, sender: str, message: m.Fetch, born_ms: int) -> None:
-        real(self, sender, replace(message, check=b"another!") if roll() else message, born_ms)
+    def on_fetch(self: Serving, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
+        real(self, sender, replace(message, check=b"another!") if roll() else message, sent_at_ms)
 
     return on_fetch
 
@@ -255,9 +255,9 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
 def _news_lost(real: Real, roll: Roll) -> Real:
     """Pushed cluster state is lost, but requested state is not."""
 
-    def on_items(self: Gossip, sender: str, message: m.Items, born_ms: int) -> None:
+    def on_items(self: Gossip, sender: str, message: m.Items, sent_at_ms: int) -> None:
         if message.step != gossip.NEWS or not roll():
-            real(self, sender, message, born_ms)
+            real(self, sender, message, sent_at_ms)
 
     return on_items
 
