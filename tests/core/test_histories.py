@@ -263,7 +263,7 @@ def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
     hand.settle()
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
 
-    monkeypatch.setattr(Replica, "_shed", lambda self, skey, clock, ids: clock)
+    monkeypatch.setattr(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
     monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0))
     hand = retried_put()
     hand.settle()
@@ -624,7 +624,7 @@ def test_superseding_one_dot_of_a_put_supersedes_the_other_in_the_same_row(monke
         kept = dvv.ids_of(after)
         return [put_id for put_id in dvv.ids_of(before) if put_id not in kept]
 
-    monkeypatch.setattr(dvv, "lost_ids", ids_that_left)
+    monkeypatch.setattr(dvv, "newly_superseded", ids_that_left)
     hand = superseded_under_one_dot()
     assert hand.values(hand.owners()[1]) == ["x", "y"]
 

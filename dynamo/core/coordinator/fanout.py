@@ -154,7 +154,7 @@ class Fanout:
             1 if needed else 0,
             1 if op.flags & DURABLE else 0,
             op.actor,
-            op.gone,
+            op.superseded,
             op.obj,
         )
 
@@ -217,7 +217,7 @@ class Fanout:
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.hint_targets:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
-            self._replica.merge(op.partition, op.skey, op.obj, op.gone)
+            self._replica.merge(op.partition, op.skey, op.obj, op.superseded)
             op.step = self._turn.step
             op.count(self._me, "")
         self.spread(op)
@@ -286,7 +286,7 @@ class Fanout:
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.take_in(op, returned)
-        op.clock = dvv.shed(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
+        op.clock = dvv.drop_superseded(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
 
     def _forgot(self, op: Put, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
@@ -314,7 +314,7 @@ class Fanout:
         replica.ids.revive(op.value[dvv.PUT_ID])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECK_BYTES:]))
         try:
-            op.clock, op.obj, op.actor, op.n, op.gone = replica.put(
+            op.clock, op.obj, op.actor, op.n, op.superseded = replica.put(
                 op.partition,
                 op.skey,
                 record,

@@ -69,8 +69,8 @@ class LocalCopy:
             minted = self.hints.mint(
                 op.skey, op.owners, op.context, op.value, self._turn.wall_ms, op.update, apart
             )
-        op.clock, op.obj, op.actor, op.n, op.gone = minted
+        op.clock, op.obj, op.actor, op.n, op.superseded = minted
 
     def keep_for(self, op: Put, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
-        self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.gone)
+        self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)

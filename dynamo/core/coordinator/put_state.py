@@ -45,7 +45,6 @@ class Put(Operation):
         "clock",
         "context",
         "fallbacks",
-        "gone",
         "hint_targets",
         "is_owner",
         "levels",
@@ -59,6 +58,7 @@ class Put(Operation):
         "quorum",
         "spared",
         "stage",
+        "superseded",
         "uncovered",
         "update",
         "used",
@@ -93,7 +93,7 @@ class Put(Operation):
         self.n = 0
         self.clock: dvv.Clock = []
         self.obj = b""
-        self.gone: list[bytes] = []
+        self.superseded: list[bytes] = []
         self.is_owner = False  # otherwise this node stores the value as a hint
         self.minted = False
         self.once = False  # only the node with the first attempt can handle a retry (T4)

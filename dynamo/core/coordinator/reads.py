@@ -556,8 +556,8 @@ class Reads:
         """Send the merged result to the client."""
         op.done = True
         op.repairing = False
-        dead = self._replica.superseded_ids
-        if dead and not dead.keys().isdisjoint(dvv.ids_of(op.result)):
+        superseded = self._replica.superseded_ids
+        if superseded and not superseded.keys().isdisjoint(dvv.ids_of(op.result)):
             # The row or hint has changed since it was read. Superseded ids are hidden (D5), so
             # their replacements must be included, or the key would appear to be missing (I6).
             self._stats["gets_overtaken"] += 1

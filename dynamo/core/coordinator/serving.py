@@ -62,14 +62,14 @@ class Serving:
 
     def on_replicate(self, sender: str, message: m.Replicate, sent_at_ms: int) -> None:
         """Store an object from another node, as a replica or as a hint."""
-        req, hint_target, dead, obj = message.req, message.home, message.dead, message.obj
+        req, hint_target, superseded, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)
         # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or hint_target)
         if counts and self._routing.stale(sender, req, partition, message.ver, message.phase):
             return
-        for put_id in dead:
+        for put_id in superseded:
             if type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES:
                 raise Malformed("put ids must be 16 bytes long")
         status, seen, result = STORED, 0, obj
@@ -83,9 +83,9 @@ class Serving:
             status = HINT_REFUSED if not message.needed else NO_SPACE
         elif hint_target:
             if self.copy.hints.take(
-                skey, hint_target, obj, bool(message.needed), self._turn.wall_ms, dead
+                skey, hint_target, obj, bool(message.needed), self._turn.wall_ms, superseded
             ):
-                for put_id in dead:
+                for put_id in superseded:
                     self._replica.ids.remember(put_id, partition)
             else:
                 status = HINT_REFUSED
@@ -98,7 +98,7 @@ class Serving:
             return
         else:
             replica = self._replica
-            result, seen = replica.accept(partition, skey, obj, dead, message.actor)
+            result, seen = replica.accept(partition, skey, obj, superseded, message.actor)
         if message.durable and status == STORED:
             self._turn.sync = True
         if req:

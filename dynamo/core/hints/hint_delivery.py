@@ -133,7 +133,7 @@ class HintDelivery:
         for hint_target in self._targets(partition) or ():
             hint_targets = with_hint_target(hint_targets, hint_target)
         if row.obj and self._cluster.name in self._table.writers(partition):
-            self._replica.merge(partition, skey, row.obj, row.gone)
+            self._replica.merge(partition, skey, row.obj, row.superseded)
         self._hints.set_targets(skey, row, hint_targets)
         self.stats["hints_rerouted"] += len(wrong)
 
@@ -145,7 +145,7 @@ class HintDelivery:
             if row is None:
                 continue
             if row.obj:
-                self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.gone)
+                self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.superseded)
             hints.set_targets(skey, row, [])
             self.stats["hints_rerouted"] += len(row.hint_targets)
 
@@ -194,11 +194,13 @@ class HintDelivery:
         row = self._hints.row(skey)
         if row is None:  # just found to be corrupt
             return 0
-        obj, gone = row.obj, row.gone
+        obj, superseded = row.obj, row.superseded
         if not obj:
             # If the local row was lost and restored, it may no longer supersede these puts.
             obj = self._replica.obj(skey)
-            gone = tuple(put_id for put_id in gone if put_id in self._replica.superseded_ids)
+            superseded = tuple(
+                put_id for put_id in superseded if put_id in self._replica.superseded_ids
+            )
         if not obj:
             # The local row that the hint refers to was quarantined as corrupt. The target would
             # acknowledge an empty object, and the hint would be deleted without any repair.
@@ -224,7 +226,7 @@ class HintDelivery:
                     0,
                     SYNCED_IF_KEPT,
                     b"",
-                    list(gone),
+                    list(superseded),
                     obj,
                 ),
             )

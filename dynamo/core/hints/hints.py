@@ -39,7 +39,7 @@ _encode = msgspec.msgpack.Encoder().encode
 ROW_OVERHEAD_BYTES = 64
 # A hint carries at most this many superseded put ids, the latest. They matter for twice the longest
 # deadline; if a key gets more writes in that time while the target is down, the oldest are lost.
-GONE_MAX = 64
+SUPERSEDED_IDS_MAX = 64
 NOTHING = dvv.encode([])
 
 
@@ -83,41 +83,43 @@ class Hints:
         obj: bytes,
         needed: bool,
         wall_ms: int,
-        dead: Iterable[bytes] = (),
+        superseded: Iterable[bytes] = (),
     ) -> bool:
         """Store a hint. Returns False if it is optional and exceeds the window or cap.
 
-        `dead` lists the put ids that `obj` superseded. They are delivered with it, so that the
-        target recognises late retries.
+        `superseded` lists the put ids that `obj` superseded. They are delivered with it, so that
+        the target recognises late retries.
         """
         if not needed and self._closed(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
             self.leave(hint_target)
             return False
-        hint_targets, since, held, gone = self._standing_for(skey, wall_ms)
+        hint_targets, since, held, stored_ids = self._standing_for(skey, wall_ms)
         if hint_targets:
             self.stats["hints_merged" if hint_target in hint_targets else "hints_shared"] += 1
         mine, theirs = dvv.decode(held), dvv.decode(obj)
         merged = dvv.merge(mine, theirs)
         lost: list[bytes] = []
         if not self._replica.retire_if_peer_ahead(HINT_PARTITION, mine, theirs):
-            lost = self._replica.lose(skey, mine, merged)
-        gone = _latest(gone, [*dead, *lost])
+            lost = self._replica.remember_superseded(skey, mine, merged)
+        stored_ids = _latest(stored_ids, [*superseded, *lost])
         self.write(
             skey,
-            HintRow(with_hint_target(hint_targets, hint_target), since, dvv.encode(merged), gone),
+            HintRow(
+                with_hint_target(hint_targets, hint_target), since, dvv.encode(merged), stored_ids
+            ),
         )
         return True
 
     def keep_own(
-        self, skey: bytes, hint_target: str, wall_ms: int, dead: Iterable[bytes] = ()
+        self, skey: bytes, hint_target: str, wall_ms: int, superseded: Iterable[bytes] = ()
     ) -> None:
         """Store a hint for `hint_target` that refers to the local row."""
         if self._closed(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
             self.leave(hint_target)
             return
-        hint_targets, since, held, gone = self.row(skey) or HintRow([], wall_ms, b"")
+        hint_targets, since, held, stored_ids = self.row(skey) or HintRow([], wall_ms, b"")
         if held:
             # This node stored the hint as a fallback, before it became a replica. Merge in the
             # local row: the old object alone, sent with put ids that only the local row superseded,
@@ -126,7 +128,12 @@ class Hints:
         self.stats["hints_own"] += 1
         self.write(
             skey,
-            HintRow(with_hint_target(hint_targets, hint_target), since, held, _latest(gone, dead)),
+            HintRow(
+                with_hint_target(hint_targets, hint_target),
+                since,
+                held,
+                _latest(stored_ids, superseded),
+            ),
         )
 
     def mint(
@@ -143,12 +150,12 @@ class Hints:
         hint_targets, since, held, before = self._standing_for(skey, wall_ms)
         clock = dvv.decode(held)
         new, actor, n = self._replica.mint(HINT_PARTITION, clock, context, value, update, apart)
-        gone = self._replica.lose(skey, clock, new)
+        superseded = self._replica.remember_superseded(skey, clock, new)
         for hint_target in owners:
             hint_targets = with_hint_target(hint_targets, hint_target)
         obj = dvv.encode(new)
-        self.write(skey, HintRow(hint_targets, since, obj, _latest(before, gone)))
-        return new, obj, actor, n, gone
+        self.write(skey, HintRow(hint_targets, since, obj, _latest(before, superseded)))
+        return new, obj, actor, n, superseded
 
     def peek(self, skey: bytes) -> bytes:
         """The hint's object, or b"" if there is none or it has only put ids (I6)."""
@@ -159,7 +166,7 @@ class Hints:
         """Return a key's hint, resolving a reference to the local row into its object."""
         row = self.row(skey) or HintRow([], wall_ms, b"")
         if row.hint_targets and not row.obj:
-            return HintRow(row.hint_targets, row.since_ms, self._replica.obj(skey), row.gone)
+            return HintRow(row.hint_targets, row.since_ms, self._replica.obj(skey), row.superseded)
         return row
 
     def leave(self, hint_target: str) -> None:
@@ -349,8 +356,8 @@ class Hints:
             )
 
 
-def _latest(gone: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys((*gone, *more)))[-GONE_MAX:]
+def _latest(stored_ids: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys((*stored_ids, *more)))[-SUPERSEDED_IDS_MAX:]
 
 
 def with_hint_target(hint_targets: list[str], hint_target: str) -> list[str]:

@@ -95,9 +95,9 @@ class ExpiryIndex:
 
     # --- updates on each row change
 
-    def note(self, skey: bytes, clock: dvv.Clock, dead: Any, now_ms: int) -> None:
+    def note(self, skey: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
         """Update the index for a row that now holds `clock`."""
-        times = dvv.fading(clock, dead)
+        times = dvv.fading(clock, superseded)
         if times is None:
             if self.partitions:
                 self.drop(skey)
@@ -143,11 +143,11 @@ class ExpiryIndex:
             self.blank[partition] = None
         self._store.delete(META, NOTED)
 
-    def renew(self, rows: Iterable[tuple[bytes, bytes]], dead: Any, now_ms: int) -> None:
+    def renew(self, rows: Iterable[tuple[bytes, bytes]], superseded: Any, now_ms: int) -> None:
         """Write any missing entries for these rows."""
         for skey, record in rows:
             if self._store.get(FADING, skey) is None and intact(skey, record):
-                self.note(skey, dvv.decode(record[CHECK_BYTES:]), dead, now_ms)
+                self.note(skey, dvv.decode(record[CHECK_BYTES:]), superseded, now_ms)
 
     def finish(self, unread: Collection[int]) -> None:
         """Finish rebuilding, except for partitions that have not been read yet."""

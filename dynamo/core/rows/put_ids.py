@@ -120,12 +120,12 @@ class PutIds:
         The ids are valid only while that row exists. If it is lost before it replicates, the value
         it replaced is the latest again and must be kept.
         """
-        dead = self.superseded_ids
+        superseded = self.superseded_ids
         for put_id in put_ids:
-            if put_id not in dead:
+            if put_id not in superseded:
                 self._note(put_id, partition, self._now + self._memory_ms)
                 self._store.put(IDS, put_id, partition.to_bytes(2, "big") + skey)
-                if len(dead) > self._config.ids_max:
+                if len(superseded) > self._config.ids_max:
                     self.forget_due_ms = 0
 
     def ids_of(self, partition_ids: Collection[int]) -> dict[int, list[bytes]]:
@@ -134,19 +134,19 @@ class PutIds:
         A full pass takes 50 ms and a restarted node asks twice a second, so the grouping is cached
         and updated incrementally.
         """
-        dead, most = self.superseded_ids, TOLD_MAX // max(1, len(partition_ids))
+        superseded, most = self.superseded_ids, TOLD_MAX // max(1, len(partition_ids))
         by_partition = self._by_partition
         if by_partition is None:
             by_partition = self._by_partition = {}
             self._by_partition_ms = self._now
-            for put_id, due in dead.items():
+            for put_id, due in superseded.items():
                 by_partition.setdefault(due & PARTITION_MASK, []).append(put_id)
         latest = {
             partition: islice(reversed(by_partition.get(partition, ())), most)
             for partition in partition_ids
         }
         return {
-            partition: [put_id for put_id in ids if put_id in dead]
+            partition: [put_id for put_id in ids if put_id in superseded]
             for partition, ids in latest.items()
         }
 
@@ -202,9 +202,9 @@ class PutIds:
 
     def forget_ids(self) -> None:
         """Drop put ids that have expired or exceed `ids_max`. Call at `forget_due_ms`."""
-        dead, now = self.superseded_ids, self._now
-        surplus = len(dead) - self._config.ids_max
-        left = max(FORGOTTEN_MIN, len(dead) * FORGET_EVERY_MS // self._memory_ms, surplus)
+        superseded, now = self.superseded_ids, self._now
+        surplus = len(superseded) - self._config.ids_max
+        left = max(FORGOTTEN_MIN, len(superseded) * FORGET_EVERY_MS // self._memory_ms, surplus)
         self.forget_due_ms = now + self._memory_ms
         if self._lost and max(self._lost.values()) <= now - self._memory_ms:
             self._lost.clear()  # any retry from that time has timed out
@@ -226,14 +226,14 @@ class PutIds:
             if share < len(ids):
                 terms.appendleft((due_ms, ids[share:]))
             for put_id in ids[:share]:
-                due = dead.get(put_id, 0)
+                due = superseded.get(put_id, 0)
                 if due >> PARTITION_BITS != due_ms:
                     continue  # revived, and possibly superseded again since
                 left -= 1
                 surplus -= 1
                 if now < due_ms:
                     self.lose_ids()
-                del dead[put_id]
+                del superseded[put_id]
                 if loose:
                     loose.pop(put_id, None)
                 if put_id in ghosts and self._haunts(put_id):
@@ -241,7 +241,7 @@ class PutIds:
                     self._note(put_id, due & PARTITION_MASK, now + self._memory_ms)
                 else:
                     delete(IDS, put_id)
-        if len(dead) > self._config.ids_max:
+        if len(superseded) > self._config.ids_max:
             self.forget_due_ms = 0  # the excess consists of ids that rows still hold
 
     def retain_while_stored(self, put_id: bytes, skey: bytes) -> None:

@@ -129,7 +129,7 @@ class Replica:
         self.missing[skey] = None
         self.ids.lose_ids()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
-        self.trees.forget(partition, gone=1)
+        self.trees.forget(partition, missing_rows=1)
         self.stats["records_corrupt"] += 1
         self.identity.doubt(partition)
         self.identity.set_synced(partition, False)
@@ -275,23 +275,23 @@ class Replica:
         apart: bool = False,
     ) -> Minted:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
-        gone: list[bytes] = []
+        superseded: list[bytes] = []
         if update is None and clock and (actor := self._follow(partition, clock, context)):
             n = context[actor] + 1
             new: dvv.Clock = []
             for known, count, values in clock:
                 new.append((actor, n, [value]) if known == actor else (known, count, []))
                 for lost in values:
-                    gone.append(lost[dvv.PUT_ID])
-            self.ids.remember_all(gone, partition, skey)
+                    superseded.append(lost[dvv.PUT_ID])
+            self.ids.remember_all(superseded, partition, skey)
         else:
             purged_actor = self.identity.retired_actors.of_key(skey)
             new, actor, n = self.mint(partition, clock, context, value, update, apart, purged_actor)
             if clock:
-                new, gone = self.settle(skey, clock, new)
+                new, superseded = self.apply_superseded(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
             self.expiry_index.note(skey, new, self.superseded_ids, self._now)
-        return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
+        return new, self._write(skey, old, dvv.encode(new)), actor, n, superseded
 
     def _follow(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
@@ -308,16 +308,18 @@ class Replica:
                 own = actor
         return b"" if own in self.identity.retired_actors.met else own
 
-    def merge(self, partition: int, skey: bytes, obj: bytes, dead: Iterable[bytes] = ()) -> bytes:
+    def merge(
+        self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes] = ()
+    ) -> bytes:
         """Merge an object from another node, and return the resulting row.
 
         Idempotent and commutative: late, repeated and reordered objects need no special case.
-        `superseded_ids` lists put ids that the sender knows to be superseded. Raises `Malformed`.
+        `superseded` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
-        return self.accept(partition, skey, obj, dead, b"")[0]
+        return self.accept(partition, skey, obj, superseded, b"")[0]
 
     def accept(
-        self, partition: int, skey: bytes, obj: bytes, dead: Iterable[bytes], actor: bytes
+        self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes], actor: bytes
     ) -> tuple[bytes, int]:
         """Merge an object just written by `actor`. Return the row and the result of `seen`.
 
@@ -326,13 +328,13 @@ class Replica:
         """
         old = self.record(skey)
         held = old[CHECK_BYTES:]
-        if held == obj and not dead:  # otherwise the row may hold one of them, which must be hidden
+        if held == obj and not superseded:  # else the row may hold an id that must be hidden
             return obj, 0
         theirs = dvv.decode(obj)
         mine = dvv.decode(held) if held else []
         if (at := self._successor(partition, mine, theirs)) >= 0:
-            if dead:
-                self.ids.remember_all(dead, partition, skey)
+            if superseded:
+                self.ids.remember_all(superseded, partition, skey)
             if mine:
                 for lost in mine[at][dvv.VALUES]:
                     if lost[dvv.PUT_ID] not in self.superseded_ids:
@@ -350,10 +352,10 @@ class Replica:
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return held, seen
-        self.ids.remember_all(dead, partition, skey)
+        self.ids.remember_all(superseded, partition, skey)
         merged = dvv.merge(mine, theirs)
         if not self.retire_if_peer_ahead(partition, mine, theirs):
-            merged, _ = self.settle(skey, mine, merged)
+            merged, _ = self.apply_superseded(skey, mine, merged)
         if merged == mine:
             return held, 0
         self.expiry_index.note(skey, merged, self.superseded_ids, self._now)
@@ -442,38 +444,38 @@ class Replica:
         )
         return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)
 
-    def settle(
+    def apply_superseded(
         self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
     ) -> tuple[dvv.Clock, list[bytes]]:
         """Remember the put ids that the merge supersedes and drop their other dots (D5).
 
         A retry may be superseded before the first attempt arrives.
         """
-        gone = self.lose(skey, mine, merged)
+        superseded = self.remember_superseded(skey, mine, merged)
         if self.superseded_ids and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
             ids = dvv.ids_of(merged)
             if len(ids) > 1:  # the last value is kept, even if superseded
-                merged = self._shed(skey, merged, ids)
-        return merged, gone
+                merged = self._drop_superseded(skey, merged, ids)
+        return merged, superseded
 
-    def lose(self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock) -> list[bytes]:
+    def remember_superseded(self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock) -> list[bytes]:
         """Remember the put ids that the merge supersedes, without dropping their other dots.
 
         Hints need this: the replacement may already be delivered and deleted, so dropping the old
         value could leave a read with neither.
         """
-        gone = dvv.lost_ids(mine, merged) if mine else []
-        self.ids.remember_all(gone, partition_of_storage_key(skey), skey)
-        return gone
+        superseded = dvv.newly_superseded(mine, merged) if mine else []
+        self.ids.remember_all(superseded, partition_of_storage_key(skey), skey)
+        return superseded
 
-    def _shed(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
+    def _drop_superseded(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
         # Drop the second dot of a superseded put if the format allows. Otherwise, hide it from
         # readers (`live`) and keep its id while the row holds it. Do neither if no other value is
         # left: if the superseding row was lost here, this may be the last copy.
-        dead = [put_id for put_id in ids if put_id in self.superseded_ids]
-        if dead and len(dead) < len(ids):
+        superseded = [put_id for put_id in ids if put_id in self.superseded_ids]
+        if superseded and len(superseded) < len(ids):
             self.stats["ids_met_again"] += 1
-            clock = dvv.shed(clock, self.superseded_ids)
+            clock = dvv.drop_superseded(clock, self.superseded_ids)
             for put_id in dvv.ids_of(clock):
                 if put_id in self.superseded_ids:
                     self.stats["ids_hidden"] += 1

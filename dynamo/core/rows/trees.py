@@ -241,11 +241,11 @@ class Trees:
         for known in (self._trees, self.growing, self.short, self.unknown):
             known.clear()
 
-    def forget(self, partition: int, gone: int = 0) -> None:
-        """Invalidate a tree until it is rebuilt. `gone` rows are known to be missing."""
+    def forget(self, partition: int, missing_rows: int = 0) -> None:
+        """Invalidate a tree until it is rebuilt. `missing_rows` are known to be lost."""
         should = self.unknown.get(partition, self.rows_of(partition))
         self._trees.pop(partition, None)
-        self.unknown[partition] = None if should is None else should - gone
+        self.unknown[partition] = None if should is None else should - missing_rows
         self.recount(partition)
 
     def begin(self, partition: int) -> None:

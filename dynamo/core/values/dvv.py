@@ -161,8 +161,8 @@ def put(clock: Clock, context: Context, actor: bytes, value: Value) -> tuple[Clo
     return [*clock, (actor, 1, [value])], 1
 
 
-def shed(clock: Clock, dead: Iterable[bytes]) -> Clock:
-    """`clock` without trailing values whose put id is in `dead` (D5).
+def drop_superseded(clock: Clock, superseded: Iterable[bytes]) -> Clock:
+    """`clock` without trailing values whose put id is in `superseded` (D5).
 
     A put gets two dots if A stores it and crashes, and B handles the retry. When B's value is
     superseded, no context covers A's. Only trailing values can be dropped, because the format
@@ -173,7 +173,7 @@ def shed(clock: Clock, dead: Iterable[bytes]) -> Clock:
     for entry in clock:
         actor, n, values = entry
         end = len(values)
-        while end and values[end - 1][PUT_ID] in dead and not values[end - 1][FLAGS] & MERGES:
+        while end and values[end - 1][PUT_ID] in superseded and not values[end - 1][FLAGS] & MERGES:
             end -= 1
         if end != len(values):
             changed = True
@@ -270,7 +270,7 @@ def has_merges(clock: Clock) -> bool:
     return False
 
 
-def lost_ids(before: Clock, after: Clock) -> list[bytes]:
+def newly_superseded(before: Clock, after: Clock) -> list[bytes]:
     """The put ids of dots whose values are in `before` and superseded in `after`."""
     low = {actor: n - len(values) for actor, n, values in after}
     return [
@@ -281,17 +281,18 @@ def lost_ids(before: Clock, after: Clock) -> list[bytes]:
     ]
 
 
-def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
+def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[Value]:
     """The visible values, newest first, without tombstones, expired values or duplicates.
 
-    Values whose put id is in `dead` are hidden (D5), but only if another value can replace them.
+    Values whose put id is in `superseded` are hidden (D5), but only if another value can replace
+    them.
     """
     values = values_of(clock)
     if len(values) == 1:  # the common case
         _, flags, _, expires_ms, _ = values[0]
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values
     shown: dict[bytes | Value, Value] = {}
-    for value in standing(values, dead):
+    for value in not_superseded(values, superseded):
         if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
         shown.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
@@ -313,11 +314,11 @@ def are_identical(values: list[Value]) -> bool:
     return all(flags & PLAIN and payload == first for _, flags, _, _, payload in values)
 
 
-def standing(values: list[Value], dead: Iterable[bytes]) -> list[Value]:
+def not_superseded(values: list[Value], superseded: Iterable[bytes]) -> list[Value]:
     """The values not known to be superseded, or all of them if that would leave none."""
-    if not dead:
+    if not superseded:
         return values
-    return [v for v in values if v[PUT_ID] not in dead or v[FLAGS] & MERGES] or values
+    return [v for v in values if v[PUT_ID] not in superseded or v[FLAGS] & MERGES] or values
 
 
 def by_age(value: Value) -> tuple[int, bytes]:
@@ -325,18 +326,18 @@ def by_age(value: Value) -> tuple[int, bytes]:
     return -value[STAMP_MS], value[PUT_ID]
 
 
-def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
+def fading(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, int] | None:
     """The wall-clock times of a clock's last expiry and last write, in ms.
 
-    Returns None if a value is neither deleted nor expiring. Values hidden by `dead` are ignored, as
-    in `live`.
+    Returns None if a value is neither deleted nor expiring. Values hidden by `superseded` are
+    ignored, as in `live`.
     """
     ends_ms, stamps = 0, []
     for _, _, values in clock:
         for put_id, flags, stamp_ms, expires_ms, _ in values:
             if not flags & TOMBSTONE:
                 if not expires_ms:
-                    if put_id in dead and not flags & MERGES:
+                    if put_id in superseded and not flags & MERGES:
                         continue
                     return None
                 ends_ms = max(ends_ms, expires_ms)

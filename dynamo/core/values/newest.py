@@ -29,13 +29,13 @@ from dynamo.core.values import dvv
 from dynamo.core.values.convergent import both
 
 
-def shown(clock: dvv.Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[dvv.Value]:
+def shown(clock: dvv.Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[dvv.Value]:
     """Return the values visible to a reader. The arguments are as for `dvv.live`."""
-    visible = dvv.live(clock, wall_ms, dead)
-    standing = dvv.standing(dvv.values_of(clock), dead)
-    if not visible or len(standing) < 2:
+    visible = dvv.live(clock, wall_ms, superseded)
+    candidates = dvv.not_superseded(dvv.values_of(clock), superseded)
+    if not visible or len(candidates) < 2:
         return visible
-    last = min(standing, key=dvv.by_age)
+    last = min(candidates, key=dvv.by_age)
     if last[dvv.FLAGS] & dvv.MERGES:
         return [value for value in visible if value[dvv.FLAGS] & dvv.MERGES]
     return [value for value in visible if value[dvv.PUT_ID] == last[dvv.PUT_ID]]

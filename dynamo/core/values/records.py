@@ -45,7 +45,7 @@ class HintRow(NamedTuple):
     hint_targets: list[str]
     since_ms: int  # wall-clock time
     obj: bytes
-    gone: tuple[bytes, ...] = ()
+    superseded: tuple[bytes, ...] = ()
 
 
 decode_hint = msgspec.msgpack.Decoder(HintRow).decode

@@ -60,14 +60,14 @@ def ids_compared_and_not_dots(patcher: Patcher) -> None:
         for put_id in gone:
             self.ids.remember(put_id, partition_of_storage_key(skey))
         if self.superseded_ids and len(kept) > 1:
-            merged = self._shed(skey, merged, kept)
+            merged = self._drop_superseded(skey, merged, kept)
         return merged, gone
 
-    patcher.set(Replica, "settle", settle)
+    patcher.set(Replica, "apply_superseded", settle)
 
 
 @bug("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
 def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
-    patcher.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
+    patcher.set(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
     patcher.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

@@ -259,7 +259,7 @@ class Rows(Checker):
             if why and not (
                 # Purged or quarantined, and written again within one step.
                 _set_aside(first, skey)
-                or (not dvv.lost_ids(now, mine) and self._collected(host, skey, mine))
+                or (not dvv.newly_superseded(now, mine) and self._collected(host, skey, mine))
             ):
                 number = "I3" if "resurrected" in why else "I1"
                 self.oracle.accuse(number, skey_key(skey), f"{host.name} {why}")
@@ -279,7 +279,7 @@ class Rows(Checker):
             if other.forsaken or not world.census.member_names(name):
                 continue
             for obj in other.disk.held(skey):
-                left = dvv.lost_ids(clock_of(obj), mine)
+                left = dvv.newly_superseded(clock_of(obj), mine)
                 if left:
                     ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
                     self.oracle.accuse(

@@ -539,7 +539,7 @@ def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
     hand.run(500)
     hand.put(a, "v2", mode=m.CAUSAL, context=seen)
     node = hand.nodes[a]
-    assert node.hints.row(hand.skey()).gone == (value_id("v1"),)
+    assert node.hints.row(hand.skey()).superseded == (value_id("v1"),)
     del node.replica.superseded_ids[value_id("v1")]
     hand.sent.clear()
     hand.start(c)

@@ -79,9 +79,9 @@ def test_live_values_exclude_tombstones_expired_values_and_duplicates():
 
 def test_only_the_tail_of_a_list_can_be_shed():
     dead = {value("x")[0]: 1}
-    assert dvv.shed([(A, 2, [value("y"), value("x")])], dead) == [(A, 2, [value("y")])]
+    assert dvv.drop_superseded([(A, 2, [value("y"), value("x")])], dead) == [(A, 2, [value("y")])]
     kept = [(A, 2, [value("x"), value("y")])]
-    assert dvv.shed(kept, dead) is kept
+    assert dvv.drop_superseded(kept, dead) is kept
 
 
 class Model:
