@@ -13,7 +13,7 @@ from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.core.values import dvv
-from dynamo.core.values.records import seal_record
+from dynamo.core.values.records import encode_record
 from dynamo.embedded.ring import Ring
 from dynamo.server.config import load
 from dynamo.storage import open_store
@@ -33,7 +33,7 @@ def fill(ring: Ring, keys: int, size: int, progress: Progress) -> None:
         for number in range(keys):
             key = storage_key(full_key(b"default", key_of(number).encode()), len(owners))
             value = (number.to_bytes(16, "big"), 0, 1, 0, payload)
-            record = seal_record(key, dvv.encode([(b"bulk" + key[:8], 1, [value])]))
+            record = encode_record(key, dvv.encode([(b"bulk" + key[:8], 1, [value])]))
             for name in owners[key[0] << 8 | key[1]]:
                 stores[name].put(OBJECTS, key, record)
             if number % BATCH_ROWS == 0:

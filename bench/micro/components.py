@@ -32,7 +32,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import planner, ring
 from dynamo.core.node import Cluster, Node
 from dynamo.core.values import context, dvv
-from dynamo.core.values.records import intact, seal_record
+from dynamo.core.values.records import encode_record, intact
 from dynamo.storage.memory import MemoryStore
 from dynamo.storage.rocks import RocksStore
 from dynamo.testing import FakeClient
@@ -141,7 +141,7 @@ def _ring_cases() -> list[Case]:
     shape = {member.name: (member.zone, member.weight) for member in members}
     table = ring.Table(members, 3, PARTITIONS)
     skey = ring.storage_key(KEY, PARTITIONS)
-    record = seal_record(skey, PAYLOAD)
+    record = encode_record(skey, PAYLOAD)
     return [
         ("ring: key to owners", 1, lambda: table.owners(ring.partition_of(KEY, PARTITIONS))),
         ("ring: storage key", 1, lambda: ring.storage_key(KEY, PARTITIONS)),
@@ -150,7 +150,7 @@ def _ring_cases() -> list[Case]:
             1,
             lambda: planner.plan([()] * 1024, shape, 3),
         ),
-        ("record: checksum of 100 B", 1, lambda: seal_record(skey, PAYLOAD)),
+        ("record: checksum of 100 B", 1, lambda: encode_record(skey, PAYLOAD)),
         ("record: verify 100 B", 1, lambda: intact(skey, record)),
     ]
 

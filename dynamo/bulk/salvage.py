@@ -33,7 +33,7 @@ from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.items import KINDS, NEWEST, Properties
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.context import seal
-from dynamo.core.values.records import CHECK_BYTES, decode_hint, digest, intact, seed
+from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
 
 if TYPE_CHECKING:
     from dynamo.storage.offline import Missing, SalvageReader
@@ -248,7 +248,7 @@ def _rows(
         if space == spaces.ASIDE and not aside:
             totals.quarantined += 1
             continue
-        body = record[CHECK_BYTES:] if intact(skey, record) else _corrected(skey, record)
+        body = record[CHECKSUM_BYTES:] if intact(skey, record) else _corrected(skey, record)
         if body is None:
             totals.corrupt_keys.append(skey_key(skey))
             continue
@@ -267,9 +267,9 @@ def _clock(body: bytes) -> dvv.Clock | None:
 
 def _corrected(skey: bytes, record: bytes) -> bytes | None:
     """Correct a single flipped bit in a row, or return None if that is not the fault."""
-    check, body, number = record[:CHECK_BYTES], bytearray(record[CHECK_BYTES:]), seed(skey)
+    check, body, number = record[:CHECKSUM_BYTES], bytearray(record[CHECKSUM_BYTES:]), seed(skey)
     off_by = int.from_bytes(check, "big") ^ int.from_bytes(
-        digest(body, number)[:CHECK_BYTES], "big"
+        digest(body, number)[:CHECKSUM_BYTES], "big"
     )
     if off_by.bit_count() == 1:
         return bytes(body)
@@ -277,7 +277,7 @@ def _corrected(skey: bytes, record: bytes) -> bytes | None:
         for at in range(len(body)):
             for bit in range(8):
                 body[at] ^= 1 << bit
-                if digest(body, number)[:CHECK_BYTES] == check:
+                if digest(body, number)[:CHECKSUM_BYTES] == check:
                     return bytes(body)
                 body[at] ^= 1 << bit
     return None

@@ -20,7 +20,7 @@ from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
 from dynamo.core.values import dvv
-from dynamo.core.values.records import counted, seal_record
+from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
 from tests.support.hand import Hand, value_id
 
@@ -242,9 +242,9 @@ def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple
         full = ring.full_key(b"default", b"%0*d" % (key_bytes, i))
         skey = ring.storage_key(full, 2)
         clock = [(b"a" * 12, 1, [(b"%016d" % i, 0, 1, 0, b"v" * value_bytes)])]
-        record = seal_record(skey, dvv.encode(clock))
+        record = encode_record(skey, dvv.encode(clock))
         store.put(OBJECTS, skey, record)
-        node.replica.trees.change(skey, counted(record), 1)
+        node.replica.trees.change(skey, tree_hash(record), 1)
     store.commit()
     return hand, 0
 

@@ -10,7 +10,7 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.values import convergent as cv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.hand import Hand
 
 Sent = tuple[str, str, Message]  # sender ("client" for any client), receiver, message
@@ -54,7 +54,7 @@ def plain(message: Message) -> list[Any]:
 def objects() -> list[bytes]:
     """Return the stored object of each key."""
     hand = busy_ring()
-    return [hand.record(hand.names[0], key)[CHECK_BYTES:] for key in KEYS]
+    return [hand.record(hand.names[0], key)[CHECKSUM_BYTES:] for key in KEYS]
 
 
 def requests(hand: Hand) -> list[Sent]:

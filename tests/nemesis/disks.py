@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.storage.offline import SalvageReader
 
@@ -49,5 +49,5 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
 
 
 def _shows(record: bytes) -> bool:
-    values = dvv.values_of(dvv.decode(record[CHECK_BYTES:]))
+    values = dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
     return any(not value[1] & dvv.TOMBSTONE for value in values)

@@ -15,7 +15,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, QUARANTINE, RING
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.core.values.records import seal_record
+from dynamo.core.values.records import encode_record
 from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
 from dynamo.sim.checkers import disks, lasting
 from dynamo.sim.checkers.checker import Changes, Checker
@@ -63,7 +63,7 @@ class Bench:
 
     def write(self, *clock: dvv.Entry, at: int = 0) -> None:
         """Write this row on a replica without committing."""
-        self.disk(at).put(OBJECTS, SKEY, seal_record(SKEY, dvv.encode(list(clock))))
+        self.disk(at).put(OBJECTS, SKEY, encode_record(SKEY, dvv.encode(list(clock))))
 
     def store(self, *clock: dvv.Entry, at: int = 0) -> None:
         """Write and commit this row on a replica."""
@@ -75,7 +75,7 @@ class Bench:
         disk = self.world.hosts[self.other].disk
         if hint_targets:
             row = dvv.encode((hint_targets, 0, dvv.encode(list(clock))))  # type: ignore[arg-type]
-            disk.put(HINTS, SKEY, seal_record(SKEY, row))
+            disk.put(HINTS, SKEY, encode_record(SKEY, row))
         else:
             disk.delete(HINTS, SKEY)
         disk.commit()
@@ -157,7 +157,7 @@ def test_altered_payload_on_disk_is_reported(bench: Bench) -> None:
 
 
 def test_committing_a_corrupt_record_is_reported(bench: Bench) -> None:
-    record = seal_record(SKEY, dvv.encode([(A, 1, [value("a1")])]))
+    record = encode_record(SKEY, dvv.encode([(A, 1, [value("a1")])]))
     bench.disk().put(OBJECTS, SKEY, record[:-1] + b"!")
     bench.disk().commit()
     assert bench.numbers() == ["I14"]
@@ -268,7 +268,7 @@ def test_hint_for_the_local_row_covers_the_row_as_of_its_last_write(
     bench: Bench, written_again: bool
 ) -> None:
     disk = bench.disk()
-    hint = seal_record(SKEY, dvv.encode(([bench.owners[1]], 0, b"")))  # type: ignore[arg-type]
+    hint = encode_record(SKEY, dvv.encode(([bench.owners[1]], 0, b"")))  # type: ignore[arg-type]
     for at in (0, 1):
         bench.store((A, 1, [value("a1")]), at=at)
     disk.put(HINTS, SKEY, hint)
@@ -459,7 +459,7 @@ def test_symmetric_partition_excuses_only_requests_that_need_the_other_side(benc
 def test_row_of_an_unwritten_key_is_reported_at_rest(bench: Bench) -> None:
     key = ring.full_key(b"sim", b"nobody")
     skey = ring.storage_key(key, CONFIG.partitions)
-    rows = {name: {skey: seal_record(skey, dvv.encode([(A, 1, [])]))} for name in ("n1",)}
+    rows = {name: {skey: encode_record(skey, dvv.encode([(A, 1, [])]))} for name in ("n1",)}
     verdict._judge_rows(bench.world, rows)
     assert "I2" in bench.numbers()
 

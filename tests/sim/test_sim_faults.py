@@ -23,7 +23,7 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hint_delivery import HintDelivery
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.operators import Changes, Step
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller
@@ -325,7 +325,7 @@ def test_strobing_wall_clock_alternates_between_two_offsets() -> None:
 def test_corrupt_record_is_quarantined_and_restored_from_other_replicas() -> None:
     cluster = Ring()
     cluster.put()
-    for at in (3, CHECK_BYTES + 5):  # in the checksum, then in the body
+    for at in (3, CHECKSUM_BYTES + 5):  # in the checksum, then in the body
         cluster.world.rot("n2", OBJECTS, SKEY, at, 1)
         assert not intact(SKEY, cluster.disk("n2").get(OBJECTS, SKEY) or b"")
         cluster.get("n2")

@@ -19,7 +19,7 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.node import Cluster, Node
 from dynamo.core.values import convergent, dvv
-from dynamo.core.values.records import CHECK_BYTES, counted
+from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.storage.memory import MemoryStore
 
 CLUSTER = Cluster("test", b"secret" * 6)
@@ -294,7 +294,7 @@ class Hand:
     def row(self, name: str, key: str = "k") -> dvv.Clock:
         """Return the clock that a node's store holds for a key."""
         record = self.stores[name].get(OBJECTS, self.skey(key))
-        return dvv.decode(record[CHECK_BYTES:]) if record else []
+        return dvv.decode(record[CHECKSUM_BYTES:]) if record else []
 
     def values(self, name: str, key: str = "k") -> list[str]:
         """Return the payloads in a node's row. A put stored under two dots appears twice."""
@@ -328,12 +328,12 @@ class Hand:
         """Silently delete a row from a node's store, or roll it back to the record `row`."""
         node = self.nodes[name]
         old = self.stores[name].get(OBJECTS, self.skey(key))
-        node.replica.trees.change(self.skey(key), counted(old), -1)
+        node.replica.trees.change(self.skey(key), tree_hash(old), -1)
         if row is None:
             self.stores[name].delete(OBJECTS, self.skey(key))
         else:
             self.stores[name].put(OBJECTS, self.skey(key), row)
-            node.replica.trees.change(self.skey(key), counted(row), 1)
+            node.replica.trees.change(self.skey(key), tree_hash(row), 1)
         self.stores[name].commit()
 
     def record(self, name: str, key: str = "k") -> bytes:

@@ -59,7 +59,7 @@ from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
+from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 from dynamo.core.version import VERSION
 
 BUCKET_ROWS_MAX = 20_000  # rows read per query: about 40 ms
@@ -290,7 +290,7 @@ class Inspection:
             for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
                 left -= 1
                 if groups.matches(skey_key(skey), head):
-                    total ^= counted(record)
+                    total ^= tree_hash(record)
             found[str(partition)] = f"{total:016x}"
         return found
 
@@ -352,7 +352,7 @@ class Inspection:
         # Do not quarantine a corrupt record here: queries have no side effects.
         corrupt = bool(record) and not intact(skey, record)
         held = properties_of(self._cluster.properties, full)
-        clock = [] if corrupt else dvv.decode(record[CHECK_BYTES:])
+        clock = [] if corrupt else dvv.decode(record[CHECKSUM_BYTES:])
         return {
             "node": self._name,
             "arc": partition,
@@ -363,7 +363,7 @@ class Inspection:
             "owner": self._name in register.cur,
             "synced": self._name in register.cur and self._replica.identity.synced(partition),
             "corrupt": corrupt or self._store.get(QUARANTINE, skey) is not None,
-            "row": self._object(skey, record[CHECK_BYTES:]) if record and not corrupt else None,
+            "row": self._object(skey, record[CHECKSUM_BYTES:]) if record and not corrupt else None,
             "hint": self._hint(skey),
             "deleted": self._others.deleted_key(skey),
             "purged": {
@@ -384,7 +384,7 @@ class Inspection:
     def _object(self, skey: bytes, obj: bytes) -> reports.StoredObject:
         partition = partition_of_storage_key(skey)
         return {
-            "digest": seal_record(skey, obj)[:CHECK_BYTES].hex(),
+            "digest": encode_record(skey, obj)[:CHECKSUM_BYTES].hex(),
             "entries": [
                 {
                     "actor": actor.hex(),

@@ -22,7 +22,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 CURSORS_MAX = 128
 PAGE_ROWS = 1_000
@@ -101,7 +101,7 @@ class Usage:
                 size += len(record)
                 full = skey_key(skey)
                 if matches(full, match) and intact(skey, record):
-                    clock = dvv.decode(record[CHECK_BYTES:])
+                    clock = dvv.decode(record[CHECKSUM_BYTES:])
                     if live := self._visibility.told(clock, self._visibility.keeps_newest(full)):
                         yield LiveKey(full, len(skey) + len(record), len(live))
             page["cursors"][str(partition)] = ""

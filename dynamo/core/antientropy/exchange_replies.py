@@ -17,7 +17,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import GROUP_BYTES, unequal
 from dynamo.core.safety.sync_status import SyncStatus
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 PAGE_BYTES = 1 << 20
 SPANS_MAX = 64  # maximum ranges per page; each costs a seek
@@ -114,14 +114,14 @@ class ExchangeReplies:
         )
         mine = dict(rows)
         objs = [
-            [skey, record[CHECK_BYTES:]]
+            [skey, record[CHECKSUM_BYTES:]]
             for skey, record in rows
-            if theirs.get(skey) != record[:CHECK_BYTES]
+            if theirs.get(skey) != record[:CHECKSUM_BYTES]
         ]
         want = [
             skey
             for skey, check in theirs.items()
-            if skey < upto and mine.get(skey, b"")[:CHECK_BYTES] != check
+            if skey < upto and mine.get(skey, b"")[:CHECKSUM_BYTES] != check
         ]
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))

@@ -35,7 +35,7 @@ from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import FAN, GROUP_BYTES, unequal
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 WALK_TIMEOUT_MS = 2_000
 GIVEN_UP_KEPT = 64
@@ -155,7 +155,7 @@ class MerkleDiff:
         end = spans[SPANS_MAX][0] if len(spans) > SPANS_MAX else walk.end
         limit = self._config.exchange_rows
         rows, upto = read_page(self._replica, walk.at, end, spans, limit)
-        page = [[skey, record[:CHECK_BYTES]] for skey, record in rows]
+        page = [[skey, record[:CHECKSUM_BYTES]] for skey, record in rows]
         asked = [span for span in spans[:SPANS_MAX] if span[0] < upto]
         wait_ms = self._config.background_timeout_ms
         self._outbox.append(

@@ -62,7 +62,7 @@ from dynamo.core.rows.identity import PREFIX_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal_context
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 
 class Fanout:
@@ -299,7 +299,7 @@ class Fanout:
             return False
         record = replica.record(op.skey)
         if op.actor.startswith(replica.identity.prefix(op.partition)):
-            if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
+            if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECKSUM_BYTES:])):
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
@@ -312,7 +312,7 @@ class Fanout:
         self._operations.close(op)
         op.aim(self._routing, self._config.w)
         replica.ids.revive(op.value[dvv.PUT_ID])
-        clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECK_BYTES:]))
+        clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECKSUM_BYTES:]))
         try:
             op.clock, op.obj, op.actor, op.n, op.superseded = replica.put(
                 op.partition,

@@ -11,7 +11,7 @@ from dynamo.core.coordinator.put_state import Put
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import seal_record
+from dynamo.core.values.records import encode_record
 
 
 class Held(NamedTuple):
@@ -43,7 +43,7 @@ class LocalCopy:
         if self._me in self._table.writers(partition):
             return Held(self._replica.record(skey), False)
         obj = self.hints.peek(skey)
-        return Held(seal_record(skey, obj) if obj else b"", bool(obj))
+        return Held(encode_record(skey, obj) if obj else b"", bool(obj))
 
     # --- puts that are coordinated here -----------------------------------------------------------
 

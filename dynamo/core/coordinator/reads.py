@@ -57,7 +57,7 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import level
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, seal_record
+from dynamo.core.values.records import CHECKSUM_BYTES, encode_record
 
 P99_STEP_MS = 0.5
 # How long a replica is queried last after a response that did not count.
@@ -69,7 +69,7 @@ class Get(Operation):
 
     __slots__ = (
         "asked_ms",
-        "check",
+        "checksum",
         "hedged",
         "left",
         "levels",
@@ -95,7 +95,7 @@ class Get(Operation):
         super().__init__(*args)
         self.owner = True
         self.local = b""  # the local object
-        self.check = b""  # its checksum, or b"" if there is none
+        self.checksum = b""  # its checksum, or b"" if there is none
         self.responses: dict[str, bytes] = {}
         self.left: list[str] = []  # the nodes to ask next, best first
         self.hedged = False
@@ -202,7 +202,7 @@ class Reads:
     def _coordinate(self, op: Get) -> None:
         if self._me in op.owners:
             record = self._replica.record(op.skey)
-            op.local, op.check = record[CHECK_BYTES:], record[:CHECK_BYTES]
+            op.local, op.checksum = record[CHECKSUM_BYTES:], record[:CHECKSUM_BYTES]
             op.responses[self._me] = op.local
             if self._replica.counts_toward_r(op.partition, op.skey, op.local):
                 op.acked.append(self._me)
@@ -223,7 +223,7 @@ class Reads:
         """On a node that does not serve reads for the key, only a hint counts (R4)."""
         op.owner = False
         op.local = self._copy.obj(op.skey, is_owner=False)
-        op.check = seal_record(op.skey, op.local)[:CHECK_BYTES] if op.local else b""
+        op.checksum = encode_record(op.skey, op.local)[:CHECKSUM_BYTES] if op.local else b""
         if op.local:
             op.responses[self._me] = op.local
             if op.flags & SLOPPY:
@@ -325,7 +325,7 @@ class Reads:
         op.asked_ms = self._turn.now_ms
         left_ms = self._operations.remaining_ms(op)
         self.replies.ahead.append(
-            (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.check))
+            (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.checksum))
         )
 
     def hedge(self, op: Get, now_ms: int) -> int:

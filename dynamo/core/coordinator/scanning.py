@@ -42,7 +42,7 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 ROWS_MAX = 1_000  # examined per page, whatever the client's limit
 STEP_ROWS = 256  # a step starts no further page after examining this many
@@ -177,7 +177,7 @@ class Scanning:
         if space == HINTS:
             obj = self._hints.peek(skey)
         elif intact(skey, record):
-            obj = record[CHECK_BYTES:]
+            obj = record[CHECKSUM_BYTES:]
         else:
             obj = self._replica.obj(skey)  # quarantines the record
         return bool(obj) and bool(self._visibility.shown(dvv.decode(obj)))

@@ -40,7 +40,7 @@ from dynamo.core.quorum.levels import level
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 
 class Serving:
@@ -112,10 +112,10 @@ class Serving:
         if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
             return
         record, counts = self.copy.for_reader(partition, skey)
-        if record[:CHECK_BYTES] == message.check:
+        if record[:CHECKSUM_BYTES] == message.check:
             response = m.Fetched(message.req, SAME, int(counts), b"")
         else:
-            response = m.Fetched(message.req, OBJECT, int(counts), record[CHECK_BYTES:])
+            response = m.Fetched(message.req, OBJECT, int(counts), record[CHECKSUM_BYTES:])
         self._replies.outbox.append((sender, response))
 
     def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
@@ -149,13 +149,13 @@ class Serving:
         context, values = b"", []
         identical = 0
         if not request.flags & BRIEF:
-            clock = dvv.decode(record[CHECK_BYTES:])
+            clock = dvv.decode(record[CHECKSUM_BYTES:])
             context = self._visibility.sealed(request.key, clock)
             shown = self._visibility.told(clock, self._visibility.keeps_newest(request.key))
             values = as_values(shown)
             identical = 1 if len(shown) > 1 and dvv.are_identical(shown) else 0
-        check = record[:CHECK_BYTES]
+        checksum = record[:CHECKSUM_BYTES]
         self._replies.reply(
-            client, m.GetOk(request.req, context, values, [self._me], part, check, identical)
+            client, m.GetOk(request.req, context, values, [self._me], part, checksum, identical)
         )
         return True

@@ -88,7 +88,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
 from dynamo.core.values.expiry import with_expiry
 from dynamo.core.values.newest import Backdated, Latest
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 # A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
 # elsewhere. That is longer than a busy node's queue, and shorter than a client's first attempt.
@@ -394,7 +394,7 @@ class Writes:
     def _store_here(self, op: Put) -> None:
         if op.is_owner:
             record = self._replica.record(op.skey)
-            held = record[CHECK_BYTES:]
+            held = record[CHECKSUM_BYTES:]
         else:
             self._check_is_sloppy(op)
             record = b""

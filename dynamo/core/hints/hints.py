@@ -2,7 +2,7 @@
 
 Each key has at most one hint row, which holds the object and its target replicas (`hint_targets`):
 
-    check 8 | msgpack [[home, ...], since_wall_ms, obj, [put id, ...]]
+    checksum 8 | msgpack [[target, ...], since_wall_ms, obj, [put id, ...]]
 
 The put ids are those that `obj` superseded; the target must remember them (D5). An empty `obj`
 refers to this node's object row. A replica uses that when no fallback node is available, and it
@@ -32,7 +32,7 @@ from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.kept import keep
 from dynamo.core.rows.replica import HINT_PARTITION, Minted, Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact, seal_record
+from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, encode_record, intact
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -190,7 +190,7 @@ class Hints:
 
     def read(self, skey: bytes, record: bytes) -> HintRow | None:
         if intact(skey, record):
-            return decode_hint(record[CHECK_BYTES:])
+            return decode_hint(record[CHECKSUM_BYTES:])
         # Quarantine a corrupt hint, so that it cannot block the delivery of the others.
         self._store.put(QUARANTINE, skey, record)
         self.give_up(skey)
@@ -222,7 +222,7 @@ class Hints:
                         self.drop(hint_target, skey)
 
     def write(self, skey: bytes, row: HintRow) -> None:
-        self._store.put(HINTS, skey, seal_record(skey, _encode(row)))
+        self._store.put(HINTS, skey, encode_record(skey, _encode(row)))
         if groups.is_grouped(skey_key(skey)):
             groups.mark_in_use(self._store, self._replica.turn)
         self._replica.trust.grown = True
@@ -249,7 +249,7 @@ class Hints:
         hint_targets = [other for other in row.hint_targets if other != hint_target]
         if hint_targets:
             left = row._replace(hint_targets=hint_targets)
-            self._store.put(HINTS, skey, seal_record(skey, _encode(left)))
+            self._store.put(HINTS, skey, encode_record(skey, _encode(left)))
         else:
             self._store.delete(HINTS, skey)
         self.drop(hint_target, skey)
@@ -312,7 +312,7 @@ class Hints:
             if row is None:
                 continue
             if row.obj:  # otherwise it refers to the local row, which is also kept
-                keep(self._store, skey, seal_record(skey, row.obj))
+                keep(self._store, skey, encode_record(skey, row.obj))
             self._store.delete(HINTS, skey)
             for hint_target in [
                 hint_target for hint_target, owed in self.owed.items() if skey in owed
@@ -345,7 +345,7 @@ class Hints:
         stored: dict[str, list[bytes]] = {}
         for skey, record in self._store.scan(HINTS):
             assert intact(skey, record), "hint record"
-            for hint_target in decode_hint(record[CHECK_BYTES:]).hint_targets:
+            for hint_target in decode_hint(record[CHECKSUM_BYTES:]).hint_targets:
                 stored.setdefault(hint_target, []).append(skey)
         indexed = {hint_target: sorted(owed) for hint_target, owed in self.owed.items() if owed}
         assert indexed == {hint_target: sorted(keys) for hint_target, keys in stored.items()}, "H4"

@@ -55,7 +55,7 @@ from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import Marks
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 PAGE_BYTES = 1 << 20  # limit on the rows read per checksum page, and on objects per message
 FRESH_MS = 2_000
@@ -336,7 +336,7 @@ class RowHandover:
             if not intact(skey, record):
                 self._replica.record(skey)  # quarantines it, which restarts the walk
                 break
-            page.append([skey, record[:CHECK_BYTES]])
+            page.append([skey, record[:CHECKSUM_BYTES]])
             size += len(record)
         walk.page = (upto, dict.fromkeys(skey for skey, _ in page))
         return page
@@ -420,7 +420,7 @@ class RowHandover:
         want = [
             skey
             for skey, check in message.rows
-            if self._replica.record(skey)[:CHECK_BYTES] != check
+            if self._replica.record(skey)[:CHECKSUM_BYTES] != check
         ]
         self.stats["orphans_taken"] += len(objs)
         self._cluster.turn.sync = True

@@ -24,7 +24,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 NOTED = b"fading"  # META key, present while the index is complete
 
@@ -147,7 +147,7 @@ class ExpiryIndex:
         """Write any missing entries for these rows."""
         for skey, record in rows:
             if self._store.get(FADING, skey) is None and intact(skey, record):
-                self.note(skey, dvv.decode(record[CHECK_BYTES:]), superseded, now_ms)
+                self.note(skey, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
 
     def finish(self, unread: Collection[int]) -> None:
         """Finish rebuilding, except for partitions that have not been read yet."""

@@ -11,12 +11,12 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ASIDE
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, decode_hint, intact, seal_record
+from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, encode_record, intact
 
 
 def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
     """A record's clock, or an empty one if the record is corrupt."""
-    body = record[CHECK_BYTES:]
+    body = record[CHECKSUM_BYTES:]
     if not intact(skey, record):
         return []
     try:
@@ -34,7 +34,7 @@ def keep(store: Store, skey: bytes, record: bytes) -> bool:
     held = store.get(ASIDE, skey)
     if held is not None:
         merged = dvv.merge(clock_of(skey, held), clock_of(skey, record))
-        record = seal_record(skey, dvv.encode(merged))
+        record = encode_record(skey, dvv.encode(merged))
     store.put(ASIDE, skey, record)
     return held is None
 

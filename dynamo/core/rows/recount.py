@@ -23,7 +23,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
-from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
+from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
 # Rows per rebuild slice, and the pause between slices at the default repair rate. Lowering that
 # rate slows rebuilds too. The pause is longer while there are client requests, and up to SLOWEST
@@ -67,7 +67,7 @@ class Recount:
         for name, record in self._store.scan(TREES, b"", LIFE):
             if not intact(name, record):
                 return False
-            packed[int.from_bytes(name, "big")] = record[CHECK_BYTES:]
+            packed[int.from_bytes(name, "big")] = record[CHECKSUM_BYTES:]
         self._trees.unpack(packed)
         return True
 
@@ -77,7 +77,7 @@ class Recount:
             return
         for partition, packed in self._trees.pack().items():
             name = partition.to_bytes(2, "big")
-            self._store.put(TREES, name, seal_record(name, packed))
+            self._store.put(TREES, name, encode_record(name, packed))
         self._store.put(TREES, LIFE, self._replica.identity.boot.to_bytes(LIFE_BYTES, "big"))
 
     def _populated(self) -> list[int]:
@@ -116,7 +116,7 @@ class Recount:
             self._expiry_index.renew(rows, self._replica.superseded_ids, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
-            self._trees.grow(partition, ((skey, counted(record)) for skey, record in rows), at)
+            self._trees.grow(partition, ((skey, tree_hash(record)) for skey, record in rows), at)
             is False
         ):
             self.stats["trees_wrong"] += 1

@@ -25,7 +25,7 @@ from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import Trees
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, changed, counted, digest, intact, seed
+from dynamo.core.values.records import CHECKSUM_BYTES, digest, intact, seed, tree_delta, tree_hash
 
 # Objects up to this size, notably tombstones, are accepted even when the disk is nearly full.
 SMALL_BYTES = 512
@@ -90,14 +90,14 @@ class Replica:
             if self.has_lost_rows:
                 self.mend()
             return b""
-        if digest(record[CHECK_BYTES:], seed(skey))[:CHECK_BYTES] == record[:CHECK_BYTES]:
+        if digest(record[CHECKSUM_BYTES:], seed(skey))[:CHECKSUM_BYTES] == record[:CHECKSUM_BYTES]:
             return record
         self._quarantine(skey, record)
         return b""
 
     def obj(self, skey: bytes) -> bytes:
         """The stored object, b"" for none."""
-        return self.record(skey)[CHECK_BYTES:]
+        return self.record(skey)[CHECKSUM_BYTES:]
 
     def rows(
         self, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
@@ -140,11 +140,11 @@ class Replica:
         return len(obj) <= SMALL_BYTES or self._store.free_ok()
 
     def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
-        check = digest(obj, seed(skey))[:CHECK_BYTES]
-        self._store.put(OBJECTS, skey, check + obj)
+        checksum = digest(obj, seed(skey))[:CHECKSUM_BYTES]
+        self._store.put(OBJECTS, skey, checksum + obj)
         if skey[4:5] == b"\0":
             groups.mark_in_use(self._store, self.turn)
-        self.net_bytes += CHECK_BYTES + len(obj) - len(old)
+        self.net_bytes += CHECKSUM_BYTES + len(obj) - len(old)
         if self.watched:
             self.written.append(skey)
         if not self.trust.grown:
@@ -152,15 +152,15 @@ class Replica:
         if self.missing and self.missing.pop(skey, self) is None:
             self._store.delete(QUARANTINE, skey)
         if old:
-            self.trees.change(skey, changed(old, check), 0)
+            self.trees.change(skey, tree_delta(old, checksum), 0)
         else:
-            self.trees.change(skey, counted(check), 1)
+            self.trees.change(skey, tree_hash(checksum), 1)
         return obj
 
     def erase(self, skey: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
         prefix = self.identity.prefix(partition_of_storage_key(skey))
-        self.identity.retired_actors.add(skey, dvv.decode(record[CHECK_BYTES:]), prefix)
+        self.identity.retired_actors.add(skey, dvv.decode(record[CHECKSUM_BYTES:]), prefix)
         self._remove(skey, record)
         self._store.delete(QUARANTINE, skey)
         self.missing.pop(skey, None)
@@ -168,7 +168,7 @@ class Replica:
     def _remove(self, skey: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, skey)
         self.net_bytes -= len(record)
-        self.trees.change(skey, counted(record), -1)
+        self.trees.change(skey, tree_hash(record), -1)
         self.expiry_index.drop(skey)
 
     def set_aside(self, partition: int) -> int:
@@ -327,7 +327,7 @@ class Replica:
         superseded.
         """
         old = self.record(skey)
-        held = old[CHECK_BYTES:]
+        held = old[CHECKSUM_BYTES:]
         if held == obj and not superseded:  # else the row may hold an id that must be hidden
             return obj, 0
         theirs = dvv.decode(obj)
@@ -508,7 +508,7 @@ class Replica:
             assert skey == ring.storage_key(skey_key(skey), self._config.partitions), (
                 "misplaced row"
             )
-            trees.change(skey, counted(record), 1)
+            trees.change(skey, tree_hash(record), 1)
         held = self.trees.pack()
         summed = {
             partition: tree

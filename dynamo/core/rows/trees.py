@@ -10,7 +10,7 @@ on first use and then updated incrementally. A tree changes in the same step as 
     change(storage key, old ^ new, 0)       replace
     change(storage key, checksum, -1)       delete, or exclude from comparison
 
-Both updates and rebuilds use `records.counted`, so they produce the same tree.
+Both updates and rebuilds use `records.tree_hash`, so they produce the same tree.
 
 Invariants
   M1  Equal sets of rows give equal trees, regardless of history. If an emptied leaf differed from

@@ -70,7 +70,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 SWEEP_PARTITIONS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
 TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
@@ -365,7 +365,7 @@ class TombstoneGC:
         lines = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
         for _, line in lines:
             known.see(line)
-        held = [(skey, self._replica.record(skey)[:CHECK_BYTES]) for skey, _ in lines]
+        held = [(skey, self._replica.record(skey)[:CHECKSUM_BYTES]) for skey, _ in lines]
         rows = self._still(self._cluster.name, number, held)
         if rows:
             self._seq += 1
@@ -468,15 +468,15 @@ class TombstoneGC:
         if line.changed_ms > answered_ms - self._config.quiet_ms:
             return False
         record = self._replica.record(skey)
-        if not record or record[:CHECK_BYTES] != check:
+        if not record or record[:CHECKSUM_BYTES] != check:
             return False
-        return not self._visibility.shown(dvv.decode(record[CHECK_BYTES:]))
+        return not self._visibility.shown(dvv.decode(record[CHECKSUM_BYTES:]))
 
     def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.take(f"c/{partition}", [mark])  # Y5
         for skey in rows:
             record = self._replica.record(skey)
-            self._deletions.note(skey, record[CHECK_BYTES:])
+            self._deletions.note(skey, record[CHECKSUM_BYTES:])
             self._replica.erase(skey, record)
         self.stats["rows_collected"] += len(rows)
 

@@ -31,7 +31,7 @@ from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values import dvv
-from dynamo.core.values.records import seal_record
+from dynamo.core.values.records import encode_record
 
 PAGE_ROWS = 5_000
 PAGE_BYTES = 4 << 20
@@ -63,7 +63,7 @@ class Aside:
 
     def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
-        self.kept += keep(self._store, skey, seal_record(skey, dvv.encode(clock)))
+        self.kept += keep(self._store, skey, encode_record(skey, dvv.encode(clock)))
         self._replica.erase(skey, record)
 
     def run(self, now_ms: int) -> None:

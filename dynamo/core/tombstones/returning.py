@@ -39,7 +39,7 @@ from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REP
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
 from dynamo.core.tombstones.quarantined_keys import Aside
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 PAGE_BYTES = 1 << 20
 WAIT_MS = 200
@@ -197,7 +197,7 @@ class Returning:
                 keys = {
                     skey: None
                     for skey, record in rows
-                    if has_live_value(dvv.decode(record[CHECK_BYTES:]))
+                    if has_live_value(dvv.decode(record[CHECKSUM_BYTES:]))
                 }
                 if keys:
                     self._seq += 1
@@ -247,7 +247,7 @@ class Returning:
             record = self._replica.record(skey)
             if not record:
                 continue
-            mine = dvv.decode(record[CHECK_BYTES:])
+            mine = dvv.decode(record[CHECKSUM_BYTES:])
             deleted, known, gone = page.found.get(skey, UNKNOWN)
             seen = deleted == DELETED and _has(mine, gone)
             if page.knows and (seen or deleted == NOT_DELETED):

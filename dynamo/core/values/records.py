@@ -1,9 +1,9 @@
 """The on-disk record format of objects and hints.
 
-    check 8 bytes | body          check = hash of body seeded by its storage key
+    checksum 8 bytes | body       checksum = hash of body seeded by its storage key
 
 The checksum detects corrupt or misplaced records on read, and lets two nodes compare an object
-using 8 bytes. `counted` defines its contribution to the Merkle tree (see `trees`).
+using 8 bytes. `tree_hash` defines its contribution to the Merkle tree (see `trees`).
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ from typing import NamedTuple
 import mmh3
 import msgspec
 
-CHECK_BYTES = 8
+CHECKSUM_BYTES = 8
 
 digest = mmh3.mmh3_x64_128_digest
 seed = mmh3.mmh3_32_uintdigest
 
 
-def seal_record(skey: bytes, body: bytes) -> bytes:
+def encode_record(skey: bytes, body: bytes) -> bytes:
     """The record that stores `body` under `skey`."""
-    return digest(body, seed(skey))[:CHECK_BYTES] + body
+    return digest(body, seed(skey))[:CHECKSUM_BYTES] + body
 
 
 def intact(skey: bytes, record: bytes) -> bool:
     """Return whether a record's checksum matches its body and key."""
-    return digest(record[CHECK_BYTES:], seed(skey))[:CHECK_BYTES] == record[:CHECK_BYTES]
+    return digest(record[CHECKSUM_BYTES:], seed(skey))[:CHECKSUM_BYTES] == record[:CHECKSUM_BYTES]
 
 
-def counted(record: bytes) -> int:
+def tree_hash(record: bytes) -> int:
     """A record's contribution to its Merkle tree, or 0 if it is excluded."""
-    return int.from_bytes(record[:CHECK_BYTES], "big")
+    return int.from_bytes(record[:CHECKSUM_BYTES], "big")
 
 
-def changed(old: bytes, new: bytes) -> int:
+def tree_delta(old: bytes, new: bytes) -> int:
     """The Merkle tree delta for replacing one record with another."""
-    return int.from_bytes(old[:CHECK_BYTES], "big") ^ int.from_bytes(new[:CHECK_BYTES], "big")
+    return int.from_bytes(old[:CHECKSUM_BYTES], "big") ^ int.from_bytes(new[:CHECKSUM_BYTES], "big")
 
 
 class HintRow(NamedTuple):

@@ -15,7 +15,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
@@ -94,7 +94,7 @@ class Inspector(Asker):
                 if said:
                     record = host.disk.peek(OBJECTS, skey) or b""
                     row = said["row"]["digest"] if said["row"] else ""
-                    self._compare(name, f"row of {key!r}", row, record[:CHECK_BYTES].hex())
+                    self._compare(name, f"row of {key!r}", row, record[:CHECKSUM_BYTES].hex())
 
     def _compare(self, node: str, what: str, said: object, there: object) -> None:
         if said != there:

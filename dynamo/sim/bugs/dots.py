@@ -19,7 +19,7 @@ from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
-from dynamo.core.values.records import counted
+from dynamo.core.values.records import tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
 from dynamo.sim.bugs.needs import BLINDLY, FALLS, LONELY, RACES, UNREPAIRED, near
 
@@ -318,7 +318,7 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
             return real(self, skey, old, obj)
         if old:
             self._store.delete(OBJECTS, skey)
-            self.trees.change(skey, counted(old), -1)
+            self.trees.change(skey, tree_hash(old), -1)
         return obj
 
     patcher.set(Replica, "_write", write)

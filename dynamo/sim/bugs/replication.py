@@ -29,7 +29,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import Trees
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, counted
+from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import FALLS, RACES, UNREPAIRED, near
 from dynamo.storage.contract import StoreError
@@ -195,7 +195,9 @@ def old_tree_believed(patcher: Patcher) -> None:
 
     def load(self: Recount) -> bool:
         rows = self._store.scan(TREES, b"", LIFE)
-        self._trees.unpack({int.from_bytes(name, "big"): row[CHECK_BYTES:] for name, row in rows})
+        self._trees.unpack(
+            {int.from_bytes(name, "big"): row[CHECKSUM_BYTES:] for name, row in rows}
+        )
         return self._store.get(TREES, LIFE) is not None
 
     patcher.set(Recount, "__init__", init)
@@ -380,7 +382,7 @@ def newest_row_wins(patcher: Patcher) -> None:
         self: Replica, partition: int, skey: bytes, obj: bytes, *rest: Any
     ) -> tuple[bytes, int]:
         old = self.record(skey)
-        held = old[CHECK_BYTES:]
+        held = old[CHECKSUM_BYTES:]
         if held and newest(held) >= newest(obj):
             return held, 0
         return self._write(skey, old, obj), 0
@@ -399,7 +401,7 @@ def moved_and_not_copied(patcher: Patcher) -> None:
         record = replica.record(skey)
         if record:
             replica._store.delete(OBJECTS, skey)
-            replica.trees.change(skey, counted(record), -1)
+            replica.trees.change(skey, tree_hash(record), -1)
 
     patcher.set(MerkleDiff, "_push", push)
 
@@ -418,7 +420,7 @@ def deletes_not_exchanged(patcher: Patcher) -> None:
     ) -> list[tuple[bytes, bytes]]:
         found = []
         for skey, record in real(self, start, end, limit, bytes_max):
-            values = dvv.values_of(dvv.decode(record[CHECK_BYTES:]))
+            values = dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
             if not values or any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
                 found.append((skey, record))
         return found

@@ -28,7 +28,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.lasting import Lasting
 from dynamo.sim.checkers.merging import Merging
@@ -79,7 +79,7 @@ def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
     """Return each replica's stored row for a key, or b"" if it has none."""
     owners = world.table.writers(partition_of_storage_key(skey))
     records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
-    return {name: record[CHECK_BYTES:] if record else b"" for name, record in records.items()}
+    return {name: record[CHECKSUM_BYTES:] if record else b"" for name, record in records.items()}
 
 
 def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
@@ -88,7 +88,7 @@ def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
     for name, host in world.hosts.items():
         record = host.disk.peek(HINTS, skey)
         if record is not None and intact(skey, record):
-            hint_targets, _, obj, _ = decode_hint(record[CHECK_BYTES:])
+            hint_targets, _, obj, _ = decode_hint(record[CHECKSUM_BYTES:])
             found[name] = (hint_targets, obj)
     return found
 
@@ -145,7 +145,7 @@ class Dots(Checker):
             if len(self._records) >= CLOCKS_MAX:
                 self._records.clear()
             self._records[record] = None
-            body = record[CHECK_BYTES:]
+            body = record[CHECKSUM_BYTES:]
             obj = body if space == OBJECTS else decode_hint(body).obj
             if obj and obj not in self._known:
                 if len(self._known) >= CLOCKS_MAX:
@@ -157,7 +157,7 @@ class Dots(Checker):
         for space, record in drafts:
             if space not in self.spaces:
                 continue
-            body = record[CHECK_BYTES:]
+            body = record[CHECKSUM_BYTES:]
             obj = body if space == OBJECTS else decode_hint(body).obj
             for actor, n, values in clock_of(obj):
                 for i, value in enumerate(values):
@@ -243,7 +243,7 @@ class Rows(Checker):
                 continue  # already checked on another disk
             if not intact(skey, before):
                 continue
-            mine = clock_of(before[CHECK_BYTES:])
+            mine = clock_of(before[CHECKSUM_BYTES:])
             if after is None:
                 if not _set_aside(first, skey) and not (
                     self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
@@ -254,7 +254,7 @@ class Rows(Checker):
                         number, skey_key(skey), f"{host.name} drops its row of the key"
                     )
                 continue
-            now = clock_of(after[CHECK_BYTES:])
+            now = clock_of(after[CHECKSUM_BYTES:])
             why = fallen(mine, now)
             if why and not (
                 # Purged or quarantined, and written again within one step.
@@ -308,14 +308,14 @@ def holds(world: World, name: str, skey: bytes, clock: dvv.Clock) -> bool:
 
 def held_by(host: Host, skey: bytes, record: bytes) -> bool:
     """Whether a disk covers another disk's row. A corrupt row needs no coverage."""
-    return not intact(skey, record) or _has_all(host, skey, clock_of(record[CHECK_BYTES:]))
+    return not intact(skey, record) or _has_all(host, skey, clock_of(record[CHECKSUM_BYTES:]))
 
 
 def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
     record = host.disk.peek(OBJECTS, skey)
     if record is None or not intact(skey, record):
         return False
-    return not fallen(clock, clock_of(record[CHECK_BYTES:]))
+    return not fallen(clock, clock_of(record[CHECKSUM_BYTES:]))
 
 
 class Hints(Checker):
@@ -356,16 +356,16 @@ class Hints(Checker):
                 continue
             touched = True
             after = host.disk.peek(HINTS, skey)
-            left, _, now, _ = decode_hint(after[CHECK_BYTES:]) if after else NO_ROW
+            left, _, now, _ = decode_hint(after[CHECKSUM_BYTES:]) if after else NO_ROW
             obj = None
             gone: list[str] = []
             if before is not None and intact(skey, before):
-                hint_targets, _, obj, _ = decode_hint(before[CHECK_BYTES:])
+                hint_targets, _, obj, _ = decode_hint(before[CHECKSUM_BYTES:])
                 gone = [hint_target for hint_target in hint_targets if hint_target not in left]
                 if gone and not _set_aside(first, skey):
                     own = self._deliverable(host, skey, host.disk.peek(OBJECTS, skey))
                     if obj or own:
-                        self._judge(host, skey, gone, obj or own[CHECK_BYTES:])
+                        self._judge(host, skey, gone, obj or own[CHECKSUM_BYTES:])
             if not (gone and left):  # it was written, not just delivered to some of its targets
                 self._rows.pop((host.name, skey), None)
             if now != obj:
@@ -386,7 +386,7 @@ class Hints(Checker):
             record = target.disk.peek(OBJECTS, skey)
             why = "does not have the key"
             if record is not None and intact(skey, record):
-                why = fallen(clock_of(owed), clock_of(record[CHECK_BYTES:]))
+                why = fallen(clock_of(owed), clock_of(record[CHECKSUM_BYTES:]))
             if why:
                 self.oracle.accuse(
                     "I9",
@@ -422,7 +422,7 @@ class Hints(Checker):
         if hint_target in owners:
             return False
         record = host.disk.peek(HINTS, skey)
-        left = decode_hint(record[CHECK_BYTES:]).hint_targets if record else []
+        left = decode_hint(record[CHECKSUM_BYTES:]).hint_targets if record else []
         clock = clock_of(owed)
         return all(name in left or holds(world, name, skey, clock) for name in owners)
 

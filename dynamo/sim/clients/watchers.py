@@ -23,7 +23,7 @@ from dynamo.core.base import sort_keys
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.history import Seen
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.checkers.reach import UNDERSTOOD_MS
@@ -218,7 +218,7 @@ class Observers:
                 or (record and not intact(skey, record))
             ):
                 continue
-            live = node.visibility.shown(dvv.decode(record[CHECK_BYTES:]))
+            live = node.visibility.shown(dvv.decode(record[CHECKSUM_BYTES:]))
             overdue = sorted(filter(self._is_overdue, live), key=itemgetter(dvv.EXPIRES_MS))
             for count in range(len(overdue) + 1):
                 shown = [value for value in live if value not in overdue[:count]]

@@ -22,7 +22,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.items import Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
@@ -153,10 +153,10 @@ class Limits:
         if not intact(skey, then) or (held and not intact(skey, held)):
             return True  # corrupt, so likewise unknown
         prefix = node.replica.identity.prefix(partition_of_storage_key(skey))
-        now = dvv.decode(held[CHECK_BYTES:])
+        now = dvv.decode(held[CHECKSUM_BYTES:])
         return any(
             actor.startswith(prefix) and n < dvv.counter(now, actor)
-            for actor, n, _ in dvv.decode(then[CHECK_BYTES:])
+            for actor, n, _ in dvv.decode(then[CHECKSUM_BYTES:])
         )
 
     def _held(self, name: str, skey: bytes) -> dvv.Clock:
@@ -172,7 +172,7 @@ class Limits:
             record = world.hosts[other].disk.get(OBJECTS, skey)
             if record is None or not intact(skey, record):
                 return False
-            theirs = dvv.decode(record[CHECK_BYTES:])
+            theirs = dvv.decode(record[CHECKSUM_BYTES:])
             if dvv.merge(theirs, clock) != theirs:
                 return False
         return bool(others)

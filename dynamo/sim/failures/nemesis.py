@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from dynamo.core.base.spaces import FADING, HINTS, IDS, OBJECTS
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import BEYOND, CUTS, KINDS, Fault, links_of
 from dynamo.sim.failures.limits import Limits
@@ -269,7 +269,7 @@ class Nemesis:
         if chosen is None:
             return False
         # One time in four, corrupt the checksum itself, which makes the row equally unusable.
-        at = rng.randrange(CHECK_BYTES) if rng.random() < 0.25 else rng.randrange(1 << 16)
+        at = rng.randrange(CHECKSUM_BYTES) if rng.random() < 0.25 else rng.randrange(1 << 16)
         world.rot(fault.host, *chosen, at, 1 << rng.randrange(8))
         return True
 

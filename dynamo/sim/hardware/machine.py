@@ -30,7 +30,7 @@ from collections.abc import Callable
 from dynamo.core.base import frames
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.node import Node
-from dynamo.core.values.records import CHECK_BYTES, decode_hint, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.network import Frame
 from dynamo.storage.contract import StoreFailed
 from dynamo.storage.memory import Damage, MemoryStore
@@ -248,7 +248,7 @@ class Disk(MemoryStore):
                 continue
             if self._damaged and self.unreadable(space, skey):
                 continue
-            body = record[CHECK_BYTES:]
+            body = record[CHECKSUM_BYTES:]
             found.append(body if space == OBJECTS else decode_hint(body).obj)
         return found
 

@@ -18,7 +18,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import meddle
 from dynamo.sim.checkers import lasting, merging
@@ -199,13 +199,13 @@ def _judge_key(
         record = rows.get(name, {}).get(skey)
         if record is None or not intact(skey, record):
             continue
-        values = dvv.values_of(clock_of(record[CHECK_BYTES:]))
+        values = dvv.values_of(clock_of(record[CHECKSUM_BYTES:]))
         named = [world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex()) for value in values]
         held.update(dict.fromkeys(named))
         # A row may hold a second dot of a superseded put, which is hidden from readers (D5).
         views[f"the disk of {name}"] = [
             world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex())
-            for value in dvv.live(clock_of(record[CHECK_BYTES:]), 0, dead)
+            for value in dvv.live(clock_of(record[CHECKSUM_BYTES:]), 0, dead)
         ]
         for uid, value in zip(named, values, strict=True):
             # A put with two dots has two expiry times, one from each coordinator's clock.

@@ -15,7 +15,7 @@ from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVE
 from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.hand import Hand
 
 pytestmark = pytest.mark.thorough
@@ -80,13 +80,13 @@ class Ring(Hand):
         for owner in self.nodes[name].table.writers(partition):
             assert owner in self.nodes, f"O1: {name} drops what {owner} has not confirmed"
             for skey, record in mine:
-                held = dvv.decode((self.stores[owner].get(OBJECTS, skey) or b"")[CHECK_BYTES:])
-                merged = dvv.merge(held, dvv.decode(record[CHECK_BYTES:]))
+                held = dvv.decode((self.stores[owner].get(OBJECTS, skey) or b"")[CHECKSUM_BYTES:])
+                merged = dvv.merge(held, dvv.decode(record[CHECKSUM_BYTES:]))
                 assert merged == held, f"O1: {owner} lacks what {name} drops"
 
     def rows(self, name: str) -> dict[bytes, bytes]:
         found = self.stores[name].scan(OBJECTS)
-        return {skey: record[CHECK_BYTES:] for skey, record in found}
+        return {skey: record[CHECKSUM_BYTES:] for skey, record in found}
 
     def fill(self, keys: int = 10, via: str = "n1", value: str = "v") -> list[str]:
         names = [f"{value}{i}" for i in range(keys)]

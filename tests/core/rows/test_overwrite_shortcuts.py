@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.hand import Hand
 
 
@@ -25,7 +25,7 @@ def history(seed: int) -> list[Any]:
         if rng.random() < 0.03:
             replica.identity.retire(partition, "test")
         record = replica.record(skey)
-        clock = dvv.decode(record[CHECK_BYTES:])
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
         contexts.append(dvv.context_of(clock))
         context = contexts[-1] if rng.random() < 0.8 else rng.choice(contexts)
         value = (b"%16d" % number, 0, 0, 0, b"v")

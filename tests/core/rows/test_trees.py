@@ -16,7 +16,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.node import Node
 from dynamo.core.rows import recount
 from dynamo.core.rows.trees import FAN, GROUP_BYTES, Tree, Trees
-from dynamo.core.values.records import counted, seal_record
+from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import CLUSTER, Hand
 
@@ -26,18 +26,18 @@ KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in ra
 
 def summed(rows: dict[bytes, int]) -> Trees:
     trees = Trees()
-    for skey, check in rows.items():
-        trees.change(skey, check, 1)
+    for skey, checksum in rows.items():
+        trees.change(skey, checksum, 1)
     return trees
 
 
-def follow(trees: Trees, rows: dict[bytes, int], skey: bytes, check: int) -> None:
-    """Write, overwrite or delete (`check` 0) a row, in both the store and its tree."""
+def follow(trees: Trees, rows: dict[bytes, int], skey: bytes, checksum: int) -> None:
+    """Write, overwrite or delete (`checksum` 0) a row, in both the store and its tree."""
     old = rows.pop(skey, 0)
-    if check:
-        rows[skey] = check
-    if old or check:
-        trees.change(skey, old ^ check, bool(check) - bool(old))
+    if checksum:
+        rows[skey] = checksum
+    if old or checksum:
+        trees.change(skey, old ^ checksum, bool(checksum) - bool(old))
 
 
 CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size=60)
@@ -47,8 +47,8 @@ CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size
 def test_equal_rows_give_equal_trees_regardless_of_history(changes):
     """M1, riak_core#828: an emptied leaf must equal a leaf that was never used."""
     trees, rows = Trees(), {}
-    for skey, check in changes:
-        follow(trees, rows, skey, check)
+    for skey, checksum in changes:
+        follow(trees, rows, skey, checksum)
     fresh = summed(rows)
     assert trees.pack() == fresh.pack()
     assert trees.roots() == fresh.roots()
@@ -63,8 +63,8 @@ def test_equal_rows_give_equal_trees_regardless_of_history(changes):
 def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_rows, wrong):
     """Changes to rows that the scan has already passed are applied to the new tree."""
     trees, rows = Trees(), {}
-    for skey, check in before:
-        follow(trees, rows, skey, check)
+    for skey, checksum in before:
+        follow(trees, rows, skey, checksum)
     for partition in range(PARTITIONS):
         (trees.forget if wrong else trees.recount)(partition)
     left = iter(meanwhile)
@@ -75,8 +75,8 @@ def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_row
         assert trees.known(partition) != wrong
         at = page[-1][0] + b"\0" if len(page) == slice_rows else b""
         assert trees.grow(partition, page, at) in ((None,) if wrong or at else (True,))
-        for skey, check in [change for change, _ in zip(left, range(2), strict=False)]:
-            follow(trees, rows, skey, check)
+        for skey, checksum in [change for change, _ in zip(left, range(2), strict=False)]:
+            follow(trees, rows, skey, checksum)
     assert not trees.unknown
     assert trees.pack() == summed(rows).pack()
 
@@ -115,7 +115,7 @@ def test_recount_detects_and_repairs_a_wrong_tree():
     trees.change(KEYS[0], 1, 0)
     partition = KEYS[0][0] << 8 | KEYS[0][1]
     trees.recount(partition)
-    mine = [(skey, check) for skey, check in rows.items() if skey[:2] == KEYS[0][:2]]
+    mine = [(skey, checksum) for skey, checksum in rows.items() if skey[:2] == KEYS[0][:2]]
     assert trees.grow(partition, mine, b"") is False
     assert trees.pack() == summed(rows).pack()
 
@@ -335,5 +335,5 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
 
 
 def test_record_contributes_its_checksum_to_the_tree():
-    record = seal_record(KEYS[0], b"obj")
-    assert counted(record) == int.from_bytes(record[:8], "big")
+    record = encode_record(KEYS[0], b"obj")
+    assert tree_hash(record) == int.from_bytes(record[:8], "big")

@@ -9,7 +9,7 @@ from dynamo.core.cluster.items import CONTESTED, Boot, joined
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, Rollback
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.hand import Hand
 
 
@@ -135,7 +135,7 @@ def test_isolated_rolled_back_node_does_not_reuse_dots():
     hand.start(a)
     hand.run(min(WAIT_MS, hand.config.suspicion_ms) + 5)
     hand.put(a, "v3", mode=m.BLIND, w=1)
-    clock = dvv.decode(hand.record(a)[CHECK_BYTES:])
+    clock = dvv.decode(hand.record(a)[CHECKSUM_BYTES:])
     assert [n for _, n, _ in clock] == [1, 1], "v0 and v3 have different actors"
     hand.settle()
     assert hand.read(a) == ["v2", "v3"]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, FADING, OBJECTS
-from dynamo.core.values.records import CHECK_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import Hand
 from tests.support.tombstones import delete, ring_in_hand, rows
@@ -263,7 +263,7 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     assert hand.read(second, "k2") == ["kept"]
     aside = hand.stores[second].get(ASIDE, hand.skey())
     assert aside is not None, "an operator can still inspect the row"
-    assert b"v" in aside[CHECK_BYTES:]
+    assert b"v" in aside[CHECKSUM_BYTES:]
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
