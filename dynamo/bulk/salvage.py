@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
 _INACTIVE = (".before-", ".part")  # in the names of replaced and incomplete data directories
 _SECRET = "cluster.secret"
-_KEY_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.QUARANTINE, spaces.ASIDE)
+_KEY_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.CORRUPT, spaces.ASIDE)
 
 ClockRow = tuple[bytes, dvv.Clock]  # a storage key and the clock of one of its rows
 

@@ -275,14 +275,14 @@ class Node:
     def commit(self) -> list[tuple[Any, Message]]:
         """Commit the step that `prepare` started, and return the remaining messages to send."""
         if self.replica.has_lost_rows:
-            self._mend()
+            self._handle_lost_rows()
         self._store.commit(sync=self._sync)  # N1
         if self.replica.has_lost_rows:  # the commit found corruption, so the next step is due now
             self._background_due_ms = self._now_ms
         outbox = self._take(self.replies.ahead) + self._take(self._outbox)
         return self.duplicates.allowed(outbox) if self.duplicates.silent else outbox
 
-    def _mend(self) -> None:
+    def _handle_lost_rows(self) -> None:
         """Process the rows that the disk has lost, and schedule their repair."""
         self.gaps.run()
         self._background_due_ms = self._now_ms
@@ -313,7 +313,7 @@ class Node:
         turn.step += 1
         replica.begin_step(now_ms)
         if replica.has_lost_rows:
-            self._mend()
+            self._handle_lost_rows()
         if inbox:
             self._handle(inbox, now_ms)
         if self._followed != self.cluster.membership_version + self.table.changes:

@@ -19,7 +19,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.cli.nodes import salvage as command
-from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage import offline, open_store
 from dynamo.storage.directory import open_database
@@ -172,7 +172,7 @@ def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any)
     records["k4"][50] ^= 1
     for key in ("k1", "k2", "k4"):
         change(data, OBJECTS, skey(key), bytes(records[key]))
-    change(data, QUARANTINE, skey("k3"), bytes(records["k3"]))
+    change(data, CORRUPT, skey("k3"), bytes(records["k3"]))
     opened = open_database(data, False).database
     del opened[b"\0" + skey("k3")]
     opened.close()

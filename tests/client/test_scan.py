@@ -16,7 +16,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
 from dynamo.core.values import dvv
@@ -178,7 +178,7 @@ def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     keys, _, synced = page(hand, "n2", partition, ms=1)
     assert keys == [key for key in keys_of(hand, partition) if key != "k7"]
     assert synced == 0, "its silence about k7 is no evidence"
-    assert store.get(QUARANTINE, skey) is not None
+    assert store.get(CORRUPT, skey) is not None
     hand.settle()
     assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
 

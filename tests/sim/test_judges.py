@@ -12,7 +12,7 @@ import pytest
 from dynamo.client.errors import BadContext, QuorumTimeout
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, QUARANTINE, RING
+from dynamo.core.base.spaces import CORRUPT, HINTS, IDS, META, OBJECTS, RING
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
@@ -213,7 +213,7 @@ def test_tombstone_may_be_purged_only_if_no_disk_has_the_deleted_value(
 
 def test_row_may_be_quarantined(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
-    bench.disk().put(QUARANTINE, SKEY, b"what was there")
+    bench.disk().put(CORRUPT, SKEY, b"what was there")
     bench.disk().delete(OBJECTS, SKEY)
     bench.disk().commit()
     assert bench.numbers() == []

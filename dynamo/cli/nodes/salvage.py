@@ -22,7 +22,7 @@ LISTED_MAX = 5  # ranges and keys that are listed, of each kind
 _KINDS = {
     spaces.OBJECTS: "keys",
     spaces.HINTS: "writes for other nodes",
-    spaces.QUARANTINE: "damaged keys",
+    spaces.CORRUPT: "damaged keys",
     spaces.ASIDE: "keys set aside",
 }
 

@@ -44,7 +44,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
@@ -362,7 +362,7 @@ class Inspection:
             "fallbacks": self._table.fallbacks(partition, lambda name: True),
             "owner": self._name in register.cur,
             "synced": self._name in register.cur and self._replica.identity.synced(partition),
-            "corrupt": corrupt or self._store.get(QUARANTINE, skey) is not None,
+            "corrupt": corrupt or self._store.get(CORRUPT, skey) is not None,
             "row": self._object(skey, record[CHECKSUM_BYTES:]) if record and not corrupt else None,
             "hint": self._hint(skey),
             "deleted": self._others.deleted_key(skey),

@@ -15,7 +15,7 @@ The lost keys are unknown, but the Merkle tree gives their number (`Trees.short`
     IDS          this node cannot tell whether a put was applied
     FADING       the expiry index is rebuilt with the trees (see `recount`)
     TREES        the trees are rebuilt from the rows
-    QUARANTINE   unrepaired keys stay marked; after a restart, their partition is synced
+    CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost
     ERASED       removed nodes cannot be told which keys were deleted
 
@@ -35,13 +35,13 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
+    CORRUPT,
     ERASED,
     FADING,
     HINTS,
     IDS,
     META,
     OBJECTS,
-    QUARANTINE,
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
@@ -57,7 +57,7 @@ NAMES = {
     IDS: "put ids",
     FADING: "expiry index entries",
     TREES: "trees",
-    QUARANTINE: "quarantined records",
+    CORRUPT: "quarantined records",
     ASIDE: "rows kept for review",
     ERASED: "records of purged keys",
 }
@@ -98,7 +98,7 @@ class Gaps:
         self.partition_ids: dict[int, Gap] = _decode(context.store.get(META, KEY) or b"\x80")
         # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
-        self._replica.mend = self.settle
+        self._replica.handle_lost_rows = self.settle
         self._starting = True  # losses reported now were found before any row was read
         context.store.report_losses(self.hear)
         self.run()
@@ -113,11 +113,11 @@ class Gaps:
         replica.has_lost_rows = True
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.miss_ids()
-        if space == OBJECTS or (self._starting and space in (QUARANTINE, TREES)):
+        if space == OBJECTS or (self._starting and space in (CORRUPT, TREES)):
             for partition in partitions_between(start, end, self._partitions):
                 if space == OBJECTS and (replica.trees.loaded or not self._starting):
                     replica.trees.forget(partition)
-                elif space != QUARANTINE:
+                elif space != CORRUPT:
                     replica.trees.begin(partition)
                 if space != TREES and not self._is_alone(partition):
                     replica.identity.doubt(partition)
@@ -139,7 +139,7 @@ class Gaps:
             OBJECTS: self._lose_rows,
             IDS: replica.ids.restore_ids,
             FADING: self._lose_lines,
-            QUARANTINE: self._lose_damaged,
+            CORRUPT: self._lose_corrupt,
             ERASED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._unowed.append((start, end)),
         }
@@ -190,11 +190,11 @@ class Gaps:
         for partition in partition_ids:
             trees.recount(partition)
 
-    def _lose_damaged(self, start: bytes, end: bytes | None) -> None:
+    def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:
         for skey in self._replica.missing:
             inside = start <= skey and (end is None or skey < end)
-            if inside and self._store.get(QUARANTINE, skey) is None:
-                self._store.put(QUARANTINE, skey, b"")
+            if inside and self._store.get(CORRUPT, skey) is None:
+                self._store.put(CORRUPT, skey, b"")
         if self._starting:
             for partition in partitions_between(start, end, self._partitions):
                 if not self._is_alone(partition):

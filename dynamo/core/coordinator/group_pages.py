@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Row, Scanning
 from dynamo.core.rows.replica import Replica
 
@@ -45,7 +45,7 @@ class GroupPages:
         rows_max = ROWS_MAX if self._step_rows < STEP_ROWS else SHORT_ROWS
         span = replace(span, limit=min(span.limit, rows_max))
         # A quarantined row is unknown rather than absent, so its key is listed.
-        spaces = (OBJECTS, HINTS, QUARANTINE) if self._replica.missing else (OBJECTS, HINTS)
+        spaces = (OBJECTS, HINTS, CORRUPT) if self._replica.missing else (OBJECTS, HINTS)
         rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
         keys: list[bytes] = []
         size = listed = largest = 0
@@ -54,7 +54,7 @@ class GroupPages:
             key, live, before = skey[len(head) :], False, size
             for _, space, record in same:
                 size += len(record)
-                live = live or (space != QUARANTINE and self._scanning.shows(skey, space, record))
+                live = live or (space != CORRUPT and self._scanning.shows(skey, space, record))
             if live or skey in self._replica.missing:
                 keys.append(key)
                 listed += len(key)

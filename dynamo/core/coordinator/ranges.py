@@ -146,7 +146,7 @@ class Ranges:
         partition = partition_of_storage_key(head)
         page = self._pages.read(head, span)
         if self._replica.has_lost_rows:  # the store dropped unreadable rows during that read
-            self._replica.mend()
+            self._replica.handle_lost_rows()
         counts = self._me in self._table.owners(partition) and self._replica.identity.counts(
             partition
         )

@@ -25,7 +25,7 @@ import msgspec
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import HINTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
@@ -192,7 +192,7 @@ class Hints:
         if intact(skey, record):
             return decode_hint(record[CHECKSUM_BYTES:])
         # Quarantine a corrupt hint, so that it cannot block the delivery of the others.
-        self._store.put(QUARANTINE, skey, record)
+        self._store.put(CORRUPT, skey, record)
         self.give_up(skey)
         return None
 

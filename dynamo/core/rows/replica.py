@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
@@ -54,14 +54,14 @@ class Replica:
         self.identity = Identity(context, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
-        self.has_lost_rows = False  # if so, `mend` must process the loss
-        self.mend: Callable[[], None] = lambda: None  # see `gaps`
+        self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
+        self.handle_lost_rows: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = Trees()  # filled by `recount`
         # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
-            skey: None for skey, _ in store.scan(QUARANTINE) if store.get(OBJECTS, skey) is None
+            skey: None for skey, _ in store.scan(CORRUPT) if store.get(OBJECTS, skey) is None
         }
 
     def _find_fading(self) -> None:
@@ -88,11 +88,11 @@ class Replica:
         record: bytes | None = self._store.get(OBJECTS, skey)
         if record is None:
             if self.has_lost_rows:
-                self.mend()
+                self.handle_lost_rows()
             return b""
         if digest(record[CHECKSUM_BYTES:], seed(skey))[:CHECKSUM_BYTES] == record[:CHECKSUM_BYTES]:
             return record
-        self._quarantine(skey, record)
+        self._isolate_corrupt(skey, record)
         return b""
 
     def obj(self, skey: bytes) -> bytes:
@@ -114,15 +114,15 @@ class Replica:
                 break
         for skey, record in rows:
             if not intact(skey, record):
-                self._quarantine(skey, record)
+                self._isolate_corrupt(skey, record)
                 return self.rows(start, end, limit, bytes_max)
         return rows
 
-    def _quarantine(self, skey: bytes, record: bytes) -> None:
+    def _isolate_corrupt(self, skey: bytes, record: bytes) -> None:
         # Corrupt is not absent: treating it as empty would start a new history below what the peers
         # know (riak_kv#679). The partition stops counting toward R until it has synced again.
         partition = partition_of_storage_key(skey)
-        self._store.put(QUARANTINE, skey, record)
+        self._store.put(CORRUPT, skey, record)
         self._store.delete(OBJECTS, skey)
         self.expiry_index.drop(skey)
         self.ids.doubt_ids(skey)
@@ -150,7 +150,7 @@ class Replica:
         if not self.trust.grown:
             self.trust.grown = self.identity.has_work = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:
-            self._store.delete(QUARANTINE, skey)
+            self._store.delete(CORRUPT, skey)
         if old:
             self.trees.change(skey, tree_delta(old, checksum), 0)
         else:
@@ -162,7 +162,7 @@ class Replica:
         prefix = self.identity.prefix(partition_of_storage_key(skey))
         self.identity.retired_actors.add(skey, dvv.decode(record[CHECKSUM_BYTES:]), prefix)
         self._remove(skey, record)
-        self._store.delete(QUARANTINE, skey)
+        self._store.delete(CORRUPT, skey)
         self.missing.pop(skey, None)
 
     def _remove(self, skey: bytes, record: bytes) -> None:
@@ -196,7 +196,7 @@ class Replica:
         self.ids.lose_ids(partition)  # the ids that its rows hold
         start, end = ring.partition_range(partition)
         self._store.delete_range(OBJECTS, start, end)
-        self._store.delete_range(QUARANTINE, start, end)
+        self._store.delete_range(CORRUPT, start, end)
         self.expiry_index.drop_partition(partition)
         for skey in [skey for skey in self.missing if start <= skey < end]:
             del self.missing[skey]
@@ -206,7 +206,7 @@ class Replica:
     def discard(self) -> None:
         """Delete all rows in all partitions."""
         self._store.delete_range(OBJECTS, b"", None)
-        self._store.delete_range(QUARANTINE, b"", None)
+        self._store.delete_range(CORRUPT, b"", None)
         self._store.delete_range(ASIDE, b"", None)
         self.expiry_index.clear()
         self.trees.clear()

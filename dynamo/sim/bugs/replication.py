@@ -234,7 +234,7 @@ def corrupt_taken_for_absent(patcher: Patcher) -> None:
         self.trees.forget(partition_of_storage_key(skey))
         self.stats["records_corrupt"] += 1
 
-    patcher.set(Replica, "_quarantine", quarantine)
+    patcher.set(Replica, "_isolate_corrupt", quarantine)
 
 
 @bug(

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
-from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
@@ -104,7 +104,7 @@ def note_broken(world: World, key: bytes) -> None:
 
 def _set_aside(first: Changes, skey: bytes) -> bool:
     """Return whether a commit quarantines a row, because it was corrupt or from an old disk."""
-    return (QUARANTINE, skey) in first or (ASIDE, skey) in first
+    return (CORRUPT, skey) in first or (ASIDE, skey) in first
 
 
 NO_ROW = HintRow([], 0, b"")

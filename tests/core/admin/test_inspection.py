@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import ALL, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import ALL, CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, Record
 from tests.support.hand import Hand
@@ -139,7 +139,7 @@ def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
     hand.stores[b].commit()
     answer = ask_key(hand, b)
     assert (answer["corrupt"], answer["row"]) == (True, None)
-    assert hand.stores[b].get(QUARANTINE, hand.skey()) is None
+    assert hand.stores[b].get(CORRUPT, hand.skey()) is None
     assert hand.stores[b].get(OBJECTS, hand.skey()) == bytes(record)
 
 

@@ -8,7 +8,7 @@ import pytest
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT, Asked
 from dynamo.core.base import messages as m
 from dynamo.core.base.pace import Pace
-from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
@@ -141,7 +141,7 @@ def test_corrupt_record_is_quarantined_and_repaired():
     assert hand.nodes[a].stats["records_corrupt"] == 1
     assert not hand.nodes[a].ready
     assert hand.nodes[a].replica.identity.prefix(hand.partition()) != prefix, "D3"
-    assert list(store.scan(QUARANTINE)) == [], "read repair restored the record"
+    assert list(store.scan(CORRUPT)) == [], "read repair restored the record"
     hand.release()
     hand.run(1500)
     assert hand.nodes[a].ready

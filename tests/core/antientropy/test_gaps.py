@@ -10,7 +10,7 @@ import pytest
 from dynamo.cli.common import exits
 from dynamo.core.antientropy.gaps import KEY
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import FADING, HINTS, IDS, META, OBJECTS, QUARANTINE, TREES
+from dynamo.core.base.spaces import CORRUPT, FADING, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import SWITCHED
 from dynamo.core.values import convergent as cv
@@ -262,7 +262,7 @@ def test_corrupt_key_stays_unreadable_after_its_quarantine_record_is_lost():
     store, skey = hand.stores["n1"], hand.skey(keys[0])
     store.put(OBJECTS, skey, b"rot" + store.get(OBJECTS, skey))
     assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
-    store.damage(QUARANTINE, *ALL)
+    store.damage(CORRUPT, *ALL)
     store.compact()
     hand.run(2)
     hand.kill("n1")

@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS
-from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, DesiredStatus
 from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RowHandover
@@ -381,7 +381,7 @@ def test_corrupt_row_is_skipped_and_the_rest_are_handed_over(monkeypatch):
     hand.run(200)
     assert [len(hand.rows(name)) for name in NEW] == [29] * 3
     assert hand.nodes["n1"].replica.keys == 0
-    assert list(store.scan(QUARANTINE)) == []
+    assert list(store.scan(CORRUPT)) == []
     hand.nodes["n1"].check_rows()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
+from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
 from tests.support.hand import Hand
 
@@ -35,7 +35,7 @@ def test_scrub_finds_and_repairs_unread_corrupt_rows():
     stats = hand.nodes["n2"].stats
     assert (stats["rot_scrubbed"], stats["records_corrupt"]) == (3, 3)
     assert {key: hand.record("n2", key) for key in good} == good
-    assert list(hand.stores["n2"].scan(QUARANTINE)) == []
+    assert list(hand.stores["n2"].scan(CORRUPT)) == []
     assert hand.nodes["n2"].replica.missing == {}
 
 
