@@ -73,7 +73,7 @@ def test_the_record_of_a_purge_survives_a_crash(ring):
 
 @pytest.mark.parametrize("via", [None, 4])
 def test_a_forgotten_purge_needs_the_coordinator_or_else_every_node(ring, via, monkeypatch):
-    monkeypatch.setattr(retired_actors, "BURIED_MAX", 0)
+    monkeypatch.setattr(retired_actors, "PURGED_MAX", 0)
     inbox, (primary, _, _, other, _) = inbox_with_purged_keys(ring, via)
     ring.kill(other)
     assert inbox.get("deleted") is None
@@ -102,7 +102,7 @@ def test_a_write_that_only_a_stopped_node_has_is_not_taken_for_purged(ring):
 
 
 def test_a_session_that_only_writes_stays_small_when_purges_are_forgotten(monkeypatch):
-    monkeypatch.setattr(retired_actors, "BURIED_MAX", 0)
+    monkeypatch.setattr(retired_actors, "PURGED_MAX", 0)
     with dynamo.sim.Ring(nodes=1, timeout_ms_max=50, background_timeout_ms=50) as ring:
         session = dynamo.Session()
         counter = ring.client().with_session(session).counter("calls", ttl=0.05)

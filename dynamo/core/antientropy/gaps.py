@@ -17,7 +17,7 @@ The lost keys are unknown, but the Merkle tree gives their number (`Trees.short`
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost
-    ERASED       removed nodes cannot be told which keys were deleted
+    PURGED       removed nodes cannot be told which keys were deleted
 
 Anti-entropy repairs a partition that has another replica. With one node or N=1, the keys are lost:
 reads report them absent at once, and the loss is reported until an operator accepts it.
@@ -36,12 +36,12 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
     CORRUPT,
-    ERASED,
     FADING,
     HINTS,
     IDS,
     META,
     OBJECTS,
+    PURGED,
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
@@ -59,7 +59,7 @@ NAMES = {
     TREES: "trees",
     CORRUPT: "quarantined records",
     ASIDE: "rows kept for review",
-    ERASED: "records of purged keys",
+    PURGED: "records of purged keys",
 }
 # If a loss spans more partitions, all of the store's actors are replaced at once instead of being
 # retired per partition.
@@ -140,7 +140,7 @@ class Gaps:
             IDS: replica.ids.restore_ids,
             FADING: self._lose_lines,
             CORRUPT: self._lose_corrupt,
-            ERASED: lambda start, end: self._deletions.lose(),
+            PURGED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._unowed.append((start, end)),
         }
         while self._heard:
@@ -152,7 +152,7 @@ class Gaps:
             replica.stats["ranges_lost"] += 1
             partition_ids = (
                 partitions_between(start, end, self._partitions)
-                if space not in (IDS, ERASED)
+                if space not in (IDS, PURGED)
                 else range(0)
             )
             replica.events.append(("rows lost", NAMES[space] + _listed(partition_ids, " in")))

@@ -12,6 +12,6 @@ RING = 5  # the cluster state items (see `cluster_state`), and Paxos promises fo
 TREES = 6  # partition -> its Merkle tree, only while the node is stopped (see `recount`)
 FADING = 7  # storage key -> when a deleted or expiring row last changed (see `expiry_index`)
 ASIDE = 8  # storage key -> a possibly deleted row, kept for review and never served (see `kept`)
-ERASED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
+PURGED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
 
-ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, FADING, ASIDE, ERASED)
+ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, FADING, ASIDE, PURGED)

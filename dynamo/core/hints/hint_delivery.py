@@ -271,7 +271,7 @@ class HintDelivery:
         if row is None or hint_target not in row.hint_targets:
             return
         if unchanged or obj == (row.obj or self._replica.obj(skey)):  # H1
-            hints.erase(hint_target, skey, row)
+            hints.mark_delivered(hint_target, skey, row)
         else:
             self.stats["hints_outgrown"] += 1
 

@@ -245,7 +245,7 @@ class Hints:
         self.has_work = self._replica.turn.awake = True
         self._oldest[hint_target] = min(self._oldest.get(hint_target, row.since_ms), row.since_ms)
 
-    def erase(self, hint_target: str, skey: bytes, row: HintRow) -> None:
+    def mark_delivered(self, hint_target: str, skey: bytes, row: HintRow) -> None:
         hint_targets = [other for other in row.hint_targets if other != hint_target]
         if hint_targets:
             left = row._replace(hint_targets=hint_targets)

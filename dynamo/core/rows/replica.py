@@ -157,7 +157,7 @@ class Replica:
             self.trees.change(skey, tree_hash(checksum), 1)
         return obj
 
-    def erase(self, skey: bytes, record: bytes) -> None:
+    def purge(self, skey: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
         prefix = self.identity.prefix(partition_of_storage_key(skey))
         self.identity.retired_actors.add(skey, dvv.decode(record[CHECKSUM_BYTES:]), prefix)

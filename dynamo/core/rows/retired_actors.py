@@ -10,7 +10,7 @@ The node therefore resumes the actor after its final counter, here at (a,6). Tha
 purged writes. A key whose row had a single actor resumes it even without a context.
 
 Every replica records every actor of the row, in the transaction that purges it, because the record
-also proves to a session or watch that a version was purged. Beyond `BURIED_MAX`, the oldest record
+also proves to a session or watch that a version was purged. Beyond `PURGED_MAX`, the oldest record
 is dropped. Such an actor is never resumed; `Writes` removes it from a context instead.
 """
 
@@ -24,7 +24,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
 
-BURIED_MAX = 50_000  # records of purged actors
+PURGED_MAX = 50_000  # records of purged actors
 MET_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
 UNKNOWN = 0  # the final counter of an actor that must not be resumed
 
@@ -80,7 +80,7 @@ class RetiredActors:
             self.remove(actor)
             is_unknown = known == UNKNOWN and actor.startswith(prefix)
             self._record(actor, UNKNOWN if is_unknown else max(n, known or 0), key_hash)
-        while len(self._purged) > BURIED_MAX:
+        while len(self._purged) > PURGED_MAX:
             self.remove(next(iter(self._purged)))
             if not self.overflowed:
                 self.overflowed = True

@@ -477,7 +477,7 @@ class TombstoneGC:
         for skey in rows:
             record = self._replica.record(skey)
             self._deletions.note(skey, record[CHECKSUM_BYTES:])
-            self._replica.erase(skey, record)
+            self._replica.purge(skey, record)
         self.stats["rows_collected"] += len(rows)
 
     # --- operator interface

@@ -25,7 +25,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import ERASED
+from dynamo.core.base.spaces import PURGED
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
@@ -78,7 +78,7 @@ class Deletions:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._watches: dict[str, _Watch] = {}
-        for key, mark in context.store.scan(ERASED, WATCH, WATCH_END):
+        for key, mark in context.store.scan(PURGED, WATCH, WATCH_END):
             name, _, partition = key[len(WATCH) :].partition(b"/")
             watch = self._watches.setdefault(name.decode(), _Watch())
             if partition:
@@ -124,7 +124,7 @@ class Deletions:
             if name not in removed:
                 del self._watches[name]
                 start = _watch_key(name)
-                self._store.delete_range(ERASED, start, start + b"\xff" * 3)
+                self._store.delete_range(PURGED, start, start + b"\xff" * 3)
             else:
                 self._lose(name, watch, watch.partition_mask & ~held)
         self._members = self._inside()
@@ -142,17 +142,17 @@ class Deletions:
     def _begin(self, name: str, partition_mask: int) -> None:
         """Start recording deletes in these partitions for a removed node."""
         watch = self._watches[name] = _Watch()
-        self._store.put(ERASED, _watch_key(name), b"")
+        self._store.put(PURGED, _watch_key(name), b"")
         for partition in _numbers(partition_mask):
             mark = collected(self._cluster, partition)
             watch.add(partition, mark)
-            self._store.put(ERASED, _watch_key(name, partition), mark.to_bytes(8, "big"))
+            self._store.put(PURGED, _watch_key(name, partition), mark.to_bytes(8, "big"))
 
     def _lose(self, name: str, watch: _Watch, partition_mask: int) -> None:
         for partition in _numbers(partition_mask & watch.partition_mask):
             watch.partition_mask ^= 1 << partition
             del watch.marks[partition]
-            self._store.delete(ERASED, _watch_key(name, partition))
+            self._store.delete(PURGED, _watch_key(name, partition))
 
     def _let_go(self) -> None:
         """Discard the recorded keys of partitions that are no longer watched."""
@@ -160,7 +160,7 @@ class Deletions:
         self._count()
         for partition in _numbers(before & ~self._partitions):
             start = KEYS + partition.to_bytes(2, "big")
-            self._store.delete_range(ERASED, start, start + b"\xff" * 9)
+            self._store.delete_range(PURGED, start, start + b"\xff" * 9)
 
     def lose(self) -> None:
         """Invalidate the deletion history after part of it was lost."""
@@ -183,17 +183,17 @@ class Deletions:
         if not self._partitions >> partition & 1:
             return
         count_key, key = KEYS + skey_prefix(skey), _key(skey)
-        count = int.from_bytes(self._store.get(ERASED, count_key) or b"", "big") + 1
+        count = int.from_bytes(self._store.get(PURGED, count_key) or b"", "big") + 1
         if count > max(PARTITION_KEYS_MIN, KEYS_MAX // self._cluster.table.partitions):
             self.forget(partition)
             return
-        known = self._store.get(ERASED, key)
+        known = self._store.get(PURGED, key)
         if known is None:
-            self._store.put(ERASED, count_key, count.to_bytes(4, "big"))
+            self._store.put(PURGED, count_key, count.to_bytes(4, "big"))
         if known == b"":
             return
         clock = dvv.merge(dvv.decode(known or b""), _bare(dvv.decode(obj)))
-        self._store.put(ERASED, key, dvv.encode(clock) if len(clock) <= ACTORS_MAX else b"")
+        self._store.put(PURGED, key, dvv.encode(clock) if len(clock) <= ACTORS_MAX else b"")
 
     def on_ask(self, sender: str, message: m.AskDeleted, sent_at_ms: int) -> None:
         """Tell a removed node which of its keys were deleted since, and what is known of them."""
@@ -239,7 +239,7 @@ class Deletions:
         """Yield [storage key, status, known clock, deleted part of it] for each known key."""
         for skey in keys:
             row = dvv.decode(self._replica.obj(skey))
-            erased = self._store.get(ERASED, _key(skey))
+            erased = self._store.get(PURGED, _key(skey))
             if not row and erased is None:
                 continue
             over = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))

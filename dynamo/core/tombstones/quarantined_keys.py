@@ -64,7 +64,7 @@ class Aside:
     def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
         self.kept += keep(self._store, skey, encode_record(skey, dvv.encode(clock)))
-        self._replica.erase(skey, record)
+        self._replica.purge(skey, record)
 
     def run(self, now_ms: int) -> None:
         """Count the kept rows and drop those that the cluster already has."""

@@ -260,7 +260,7 @@ class Returning:
                 self._leave_tombstones(skey, mine)
                 self.stats["rows_set_aside"] += 1
             elif deleted:
-                self._replica.erase(skey, record)
+                self._replica.purge(skey, record)
                 self.stats["rows_deleted_elsewhere"] += 1
 
     def _leave_tombstones(self, skey: bytes, clock: dvv.Clock) -> None:

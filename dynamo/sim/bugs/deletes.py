@@ -69,7 +69,7 @@ def collected_by_grace_seconds(patcher: Patcher) -> None:
     def run(self: TombstoneGC, now_ms: int) -> None:
         for skey, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
             if not line.ends_wall_ms and line.changed_ms < now_ms - 3 * self._config.quiet_ms:
-                self._replica.erase(skey, self._replica.record(skey))
+                self._replica.purge(skey, self._replica.record(skey))
 
     patcher.set(TombstoneGC, "run", run)
 

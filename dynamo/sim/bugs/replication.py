@@ -50,7 +50,7 @@ def hint_erased_on_send(patcher: Patcher) -> None:
         size = real(self, hint_target, skey, now_ms)
         row = self._hints.row(skey)
         if row is not None and hint_target in row[0]:
-            self._hints.erase(hint_target, skey, row)
+            self._hints.mark_delivered(hint_target, skey, row)
         return size
 
     patcher.set(HintDelivery, "_deliver", deliver)
@@ -67,7 +67,7 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
         hint_target, skey = sent[:2]
         row = self._hints.row(skey)
         if message.status == m.STORED and row is not None and hint_target in row[0]:
-            self._hints.erase(hint_target, skey, row)
+            self._hints.mark_delivered(hint_target, skey, row)
 
     patcher.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 

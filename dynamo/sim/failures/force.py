@@ -329,7 +329,7 @@ OF_MOVES: dict[str, Point] = {
 }
 # Reached only when rows are purged.
 OF_PURGES: dict[str, Point] = {
-    "purges forgotten": Point(retired_actors, "BURIED_MAX", _few_records, 1.0),
+    "purges forgotten": Point(retired_actors, "PURGED_MAX", _few_records, 1.0),
 }
 Chances = Sequence[tuple[str, float]]
 

@@ -123,7 +123,7 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
 
     def erase_on_send(self, hint_target, skey, now_ms):
         size = deliver(self, hint_target, skey, now_ms)
-        self._hints.erase(hint_target, skey, self._hints.row(skey))
+        self._hints.mark_delivered(hint_target, skey, self._hints.row(skey))
         return size
 
     monkeypatch.setattr(HintDelivery, "_deliver", erase_on_send)

@@ -11,7 +11,7 @@ import random
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import ERASED, OBJECTS
+from dynamo.core.base.spaces import OBJECTS, PURGED
 from dynamo.core.tombstones.deletions import KEYS
 from tests.support.removed_node import NEW, OLD, Parted, away
 
@@ -42,7 +42,7 @@ def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], 
 def test_losing_the_deletion_log_does_not_resurrect_keys():
     hand = away(("n5",), 1)
     for name in hand.rest:
-        hand.stores[name].damage(ERASED, b"", None)
+        hand.stores[name].damage(PURGED, b"", None)
         hand.stores[name].compact()
     hand.reunite()
     via = hand.rest[-1]
@@ -116,8 +116,8 @@ def test_delete_with_a_context_from_the_isolated_node_is_preserved():
     assert hand.listed("n5") == [], "nothing is quarantined"
 
 
-@pytest.mark.parametrize("erased", [True, False])
-def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(erased: bool):
+@pytest.mark.parametrize("purged", [True, False])
+def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(purged: bool):
     hand = Parted("n5")
     hand.part()
     hand.write("k", "v", via="n5", w=1)
@@ -127,7 +127,7 @@ def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(erased: bool):
     hand.end("other")
     hand.collect()
     hand.end("k")
-    hand.run(4_000 if erased else 10)
+    hand.run(4_000 if purged else 10)
     hand.reunite()
     assert hand.read("n1") == []
     assert hand.listed("n5") == ["k"]
@@ -213,7 +213,7 @@ def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
     monkeypatch.setattr("dynamo.core.tombstones.deletions.PARTITION_KEYS_MIN", len(OLD) - 1)
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
-        assert not list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))
+        assert not list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))
     hand.reunite()
     assert [key for key in OLD if hand.read("n1", key)] == []
     assert {*hand.listed("n5")} >= {*NEW}
@@ -229,8 +229,8 @@ def test_no_deletion_log_is_kept_for_nodes_removed_with_discard():
         hand.end(key)
     hand.collect()
     for name in hand.rest:
-        assert not list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))
-        assert not list(hand.stores[name].scan(ERASED, b"removed/", b"removed0"))
+        assert not list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))
+        assert not list(hand.stores[name].scan(PURGED, b"removed/", b"removed0"))
 
 
 def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypatch):
@@ -245,7 +245,7 @@ def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypa
         hand.end("k")
         hand.run(2_500)
     for name in hand.rest:
-        assert len(list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))) <= 2
+        assert len(list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))) <= 2
     hand.reunite()
     assert hand.read("n1") == []
     assert hand.listed("n5") == ["k"]

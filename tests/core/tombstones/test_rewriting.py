@@ -34,7 +34,7 @@ def total(hand: Hand, counter: str) -> int:
 
 def overflow(hand: Hand, monkeypatch) -> None:
     """Make every node drop its records of purged actors."""
-    monkeypatch.setattr(retired_actors, "BURIED_MAX", 0)
+    monkeypatch.setattr(retired_actors, "PURGED_MAX", 0)
     write(hand, hand.owners("other")[0], key="other")
     purge(hand, "other")
 
@@ -50,9 +50,9 @@ def test_one_coordinator_resumes_its_actor(has_context):
     assert [len(node.replica.identity.retired_actors) for node in hand.nodes.values()] == [1] * 3
 
 
-@pytest.mark.parametrize("records", [retired_actors.BURIED_MAX, 0])
+@pytest.mark.parametrize("records", [retired_actors.PURGED_MAX, 0])
 def test_alternating_coordinators_keep_one_actor_each(records, monkeypatch):
-    monkeypatch.setattr(retired_actors, "BURIED_MAX", records)
+    monkeypatch.setattr(retired_actors, "PURGED_MAX", records)
     hand = ring_in_hand(3, partitions=1)
     context = b""
     for via in ("n1", "n2") * 3:
