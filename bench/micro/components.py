@@ -30,7 +30,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config as NodeConfig
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import planner, ring
-from dynamo.core.node import Cluster, Node
+from dynamo.core.node import ClusterIdentity, Node
 from dynamo.core.values import context, dvv
 from dynamo.core.values.records import encode_record, intact
 from dynamo.storage.memory import MemoryStore
@@ -282,7 +282,7 @@ class InProcessRing:
     def __init__(self) -> None:
         config = NodeConfig(partitions=PARTITIONS)
         members = [ring.Member(name, "127.0.0.1", 1, 2) for name in ("n1", "n2", "n3")]
-        cluster = Cluster("bench", SECRET)
+        cluster = ClusterIdentity("bench", SECRET)
         self._nodes = {
             member.name: Node(config, member, members, cluster, MemoryStore(), random.Random(i), 0)
             for i, member in enumerate(members)

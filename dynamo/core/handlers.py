@@ -55,7 +55,7 @@ _REQUESTS = {
 }
 
 # Messages about rows. They are held back until the node knows whether its disk is outdated (Y5).
-OF_ROWS = {
+ROW_MESSAGES = {
     m.Replicate,
     m.Fetch,
     m.AskId,
@@ -77,8 +77,8 @@ OF_ROWS = {
 
 # For a message kind: its handler, whether it has a timeout, and whether it wakes the background
 # components.
-Handled = tuple[Handler | None, bool, bool]
-NOBODY: Handled = (None, False, False)
+HandlerEntry = tuple[Handler | None, bool, bool]
+NO_HANDLER: HandlerEntry = (None, False, False)
 
 
 class Components(Protocol):
@@ -113,16 +113,16 @@ class Components(Protocol):
         """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
 
 
-def _marked(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], Handled]:
+def _with_flags(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], HandlerEntry]:
     return {
         kind: (handler, issubclass(kind, m.Request), kind not in _REQUESTS)
         for kind, handler in handlers.items()
     }
 
 
-def for_clients(node: Components) -> dict[type[m.Message], Handled]:
+def client_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
     """The handlers for messages from clients."""
-    return _marked(
+    return _with_flags(
         {
             m.Put: node.dispatch.on_request,
             m.Get: node.dispatch.on_request,
@@ -136,9 +136,9 @@ def for_clients(node: Components) -> dict[type[m.Message], Handled]:
     )
 
 
-def for_peers(node: Components) -> dict[type[m.Message], Handled]:
+def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
     """The handlers for messages from other nodes."""
-    return _marked(
+    return _with_flags(
         {
             m.Replicate: node.serving.on_replicate,
             m.ReplicateOk: node.on_replicate_ok,

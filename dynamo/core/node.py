@@ -83,7 +83,7 @@ from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.watching import Watching
 from dynamo.core.coordinator.writes import Writes
-from dynamo.core.handlers import NOBODY, OF_ROWS, for_clients, for_peers
+from dynamo.core.handlers import NO_HANDLER, ROW_MESSAGES, client_handlers, peer_handlers
 from dynamo.core.hints.hint_delivery import OF_HINTS, HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.moves import Moves
@@ -101,10 +101,10 @@ from dynamo.core.tombstones.quarantined_keys import Aside
 from dynamo.core.tombstones.returning import Returning
 
 EVENTS_MAX = 1_000
-HELD_MAX = 1_000  # messages
+DEFERRED_MAX = 1_000  # messages
 
 
-class Cluster(NamedTuple):
+class ClusterIdentity(NamedTuple):
     """A cluster's name and secret. The secret seals contexts; frames carry only `tag`."""
 
     name: str
@@ -127,7 +127,7 @@ class Node:
         config: Config,
         me: Member,
         founders: Sequence[Member],
-        cluster: Cluster,
+        cluster: ClusterIdentity,
         store: Store,
         rng: random.Random,
         now_ms: int = 0,
@@ -151,7 +151,7 @@ class Node:
         self._outbox = context.outbox
         self._sync = False  # the current step ends with a synced commit
         self._now_ms = now_ms
-        self._followed = -1
+        self._peers_version = -1
         self.configured: reports.Identity = {}  # status fields that the server supplies
         # Each component is built after those that it uses. Some constructors draw random numbers,
         # so the order also determines the history of a simulator seed.
@@ -177,8 +177,8 @@ class Node:
         self._build_coordinator(context, cluster.secret)
         self._build_background(context, ident)
         self._build_admin(context, cluster.name)
-        self._client_handlers = for_clients(self)
-        self._peer_handlers = for_peers(self)
+        self._client_handlers = client_handlers(self)
+        self._peer_handlers = peer_handlers(self)
         # Persist this boot's identity and counter before doing anything else.
         store.commit(sync=True)
 
@@ -255,11 +255,11 @@ class Node:
             self.aside,
             self.returning,
         )
-        self._dues: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
+        self._timers: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
         # The earliest of these; anything that changes it also runs them.
         self._background_due_ms = context.started_ms
         # Peer messages about rows, held until this disk is known not to be outdated.
-        self._held: list[tuple[Any, Message, int]] = []
+        self._deferred: list[tuple[Any, Message, int]] = []
 
     # --- steps --------------------------------------------------------------------------------
 
@@ -316,8 +316,8 @@ class Node:
             self._handle_lost_rows()
         if inbox:
             self._handle(inbox, now_ms)
-        if self._followed != self.cluster.membership_version + self.table.changes:
-            self._follow(now_ms)
+        if self._peers_version != self.cluster.membership_version + self.table.changes:
+            self._update_peers(now_ms)
         self.operations.run()
         # A silent node gets no responses, which says nothing about its peers.
         if not self.duplicates.silent:
@@ -351,34 +351,34 @@ class Node:
         self.moves.begin_step(now_ms)
 
     def _handle(self, inbox: list[tuple[Any, Message, int]], now_ms: int) -> None:
-        heard: Any = None
-        member = True
+        last_sender: Any = None
+        is_member = True
         clients, peers = self._client_handlers, self._peer_handlers
         in_doubt = self.replica.trust.in_doubt
         waited_ms = -1  # the longest queuing delay of a client request; -1 if there is none
         for sender, message, sent_at_ms in inbox:
             kind = type(message)
             if type(sender) is bytes:
-                handler, timed, awakes = clients.get(kind, NOBODY)
+                handler, timed, wakes = clients.get(kind, NO_HANDLER)
                 if now_ms - sent_at_ms > waited_ms:
                     waited_ms = now_ms - sent_at_ms
             elif kind is m.Claim:  # may come from a clone, so it does not show that the node is up
-                handler, timed, awakes = peers[kind]
+                handler, timed, wakes = peers[kind]
             else:
-                if sender is not heard:
-                    heard = sender
+                if sender is not last_sender:
+                    last_sender = sender
                     self.detector.heard(sender, now_ms)
-                    member = sender in self.cluster.member_names and sender != self.name
-                if not member and (sender == self.name or kind not in FROM_STRANGER):
-                    self._refuse(sender)
+                    is_member = sender in self.cluster.member_names and sender != self.name
+                if not is_member and (sender == self.name or kind not in FROM_STRANGER):
+                    self._reject_non_member(sender)
                     continue
-                if in_doubt and kind in OF_ROWS:
+                if in_doubt and kind in ROW_MESSAGES:
                     self.stats["held_back"] += 1
-                    if len(self._held) < HELD_MAX:
-                        self._held.append((sender, message, sent_at_ms))
+                    if len(self._deferred) < DEFERRED_MAX:
+                        self._deferred.append((sender, message, sent_at_ms))
                     continue
-                handler, timed, awakes = peers.get(kind, NOBODY)
-            if awakes:
+                handler, timed, wakes = peers.get(kind, NO_HANDLER)
+            if wakes:
                 self._wake(now_ms)
             if handler is None:
                 self.stats["unexpected"] += 1
@@ -392,7 +392,7 @@ class Node:
                     self.events.append(("malformed", kind.__name__, str(error)))
         self.pace.record_queue_delay(waited_ms, now_ms)
 
-    def _refuse(self, sender: str) -> None:
+    def _reject_non_member(self, sender: str) -> None:
         """Reject a message that a non-member is not allowed to send."""
         if sender == self.name:
             self.stats["refused_own_name"] += 1  # one of the seeds is this node itself
@@ -406,7 +406,7 @@ class Node:
         self._wake(now_ms)
         if self.duplicates.silent:
             self.rollback.run(now_ms)
-            self.turn.awake = self._is_stirred()
+            self.turn.awake = self._has_background_work()
             self._background_due_ms = self.rollback.next_due_ms()
             return
         detector, hint_delivery, exchange = self.detector, self.hint_delivery, self.exchange
@@ -422,11 +422,11 @@ class Node:
         self.rollback.run(now_ms)
         self.marks.run()
         if not self.replica.trust.in_doubt:
-            if self._held:
+            if self._deferred:
                 # They may include a hint that supersedes one of this node's writes.
-                held, self._held = self._held, []
-                self._handle(held, now_ms)
-            self._tend_rows(now_ms)
+                deferred, self._deferred = self._deferred, []
+                self._handle(deferred, now_ms)
+            self._maintain_rows(now_ms)
         self.bootstrap.run(now_ms)
         self.gossip.run(now_ms)
         self.scanning.run()
@@ -434,15 +434,15 @@ class Node:
         self.changes.run(now_ms)
         self.recount.run(now_ms, exchange.is_missed)
         self.gaps.tend()
-        self.turn.awake = self._is_stirred()
-        dues: list[int | None]
+        self.turn.awake = self._has_background_work()
+        due_times: list[int | None]
         if self.replica.trust.in_doubt:  # the other components wait, even if due
-            dues = [self.gossip.next_due_ms(), self.rollback.next_due_ms()]
+            due_times = [self.gossip.next_due_ms(), self.rollback.next_due_ms()]
         else:
-            dues = [next_due_ms() for next_due_ms in self._dues]
-        self._background_due_ms = min([due for due in dues if due is not None])
+            due_times = [next_due_ms() for next_due_ms in self._timers]
+        self._background_due_ms = min([due for due in due_times if due is not None])
 
-    def _is_stirred(self) -> bool:
+    def _has_background_work(self) -> bool:
         """Return whether any background component has unprocessed changes."""
         return bool(
             self.cluster.moved
@@ -453,7 +453,7 @@ class Node:
             or self.moves.driver.has_work
         )
 
-    def _tend_rows(self, now_ms: int) -> None:
+    def _maintain_rows(self, now_ms: int) -> None:
         """Move rows to their replicas, and purge those that are deleted or expired."""
         hints, exchange = self.hints, self.exchange
         self.hint_delivery.run(now_ms, self.pace.slowed)
@@ -474,7 +474,7 @@ class Node:
         self.tombstone_gc.run(now_ms)
         self.aside.run(now_ms)
 
-    def _follow(self, now_ms: int) -> None:
+    def _update_peers(self, now_ms: int) -> None:
         """Monitor the current peers, and count the other nodes that the registers name."""
         peers, writers = self.cluster.peers(), self.table.writers
         known = {*peers, self.name}
@@ -485,12 +485,12 @@ class Node:
         self.detector.follow(peers, now_ms, absent)
         self.duplicates.follow()
         self.lineage.follow()
-        self._followed = self.cluster.membership_version + self.table.changes  # both only grow
+        self._peers_version = self.cluster.membership_version + self.table.changes  # both only grow
         self.turn.awake = True
 
     def next_due_ms(self) -> int:
         """When the next step is due if no message arrives."""
-        if self._followed != self.cluster.membership_version + self.table.changes:
+        if self._peers_version != self.cluster.membership_version + self.table.changes:
             return self._now_ms
         due = self._background_due_ms
         silent = self.duplicates.silent
@@ -507,7 +507,7 @@ class Node:
                 due = other
         return due
 
-    def lost(self, peer: str) -> None:
+    def on_send_failed(self, peer: str) -> None:
         """Record a failed send to `peer` as a missed response."""
         self.detector.lost(peer)
         self.stats["frames_lost"] += 1

@@ -45,7 +45,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.ring import Member
-from dynamo.core.node import Cluster
+from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.server.initial_keys import (
@@ -171,7 +171,7 @@ class Settings:
     members: list[Member]
     seeds: list[str]
     config: Config
-    cluster: Cluster
+    cluster: ClusterIdentity
     # This node's access key (None without authentication), and a new ring's initial keys.
     key: KeyPair | None
     ring_keys: dict[str, Key]
@@ -635,15 +635,15 @@ def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
 # --- Secrets and keys ----------------------------------------------------------------------------
 
 
-def _identity(cluster: ClusterSection, path: Path, make: bool) -> tuple[Cluster, str]:
+def _identity(cluster: ClusterSection, path: Path, make: bool) -> tuple[ClusterIdentity, str]:
     """Return the cluster's name and secret, and a label that omits the secret."""
     _check_name("cluster.name", cluster.name)
     try:
         if not path.exists():
             if not make:
-                return Cluster(cluster.name, b""), cluster.name
+                return ClusterIdentity(cluster.name, b""), cluster.name
             make_ring_secret(path)
         ident, secret = read_ring_secret(path)
     except SecretFileError as error:
         raise ConfigError(str(error)) from None
-    return Cluster(cluster.name, secret), f"{cluster.name}/{ident}"
+    return ClusterIdentity(cluster.name, secret), f"{cluster.name}/{ident}"

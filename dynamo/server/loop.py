@@ -116,7 +116,7 @@ class Core(Protocol):
 
     def next_due_ms(self) -> int: ...
 
-    def lost(self, peer: str) -> None: ...
+    def on_send_failed(self, peer: str) -> None: ...
 
 
 # This clock runs during suspend, because a frame's age is the difference of two such clocks.
@@ -568,7 +568,7 @@ class Server:
             elif not queue.send(frame, now_ms):
                 if not queue.told:
                     queue.told = True
-                    self._node.lost(name)
+                    self._node.on_send_failed(name)
                 self._peers.wait(queue)
 
     # --- the log ----------------------------------------------------------------------------------

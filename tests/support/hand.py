@@ -17,12 +17,12 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.node import Cluster, Node
+from dynamo.core.node import ClusterIdentity, Node
 from dynamo.core.values import convergent, dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.storage.memory import MemoryStore
 
-CLUSTER = Cluster("test", b"secret" * 6)
+CLUSTER = ClusterIdentity("test", b"secret" * 6)
 Rule = Callable[[str, str, m.Message], bool]
 
 

@@ -50,7 +50,7 @@ class StubNode:
     def next_due_ms(self) -> int:
         return self.now_ms + 10_000
 
-    def lost(self, peer: str) -> None:
+    def on_send_failed(self, peer: str) -> None:
         self.gone.append(peer)
 
 

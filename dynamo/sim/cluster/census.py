@@ -24,9 +24,9 @@ from dynamo.core.cluster.items import (
     DesiredStatus,
     Key,
 )
-from dynamo.core.node import Cluster, Node
+from dynamo.core.node import ClusterIdentity, Node
 
-CLUSTER = Cluster("sim", b"a secret of the simulated ring.")
+CLUSTER = ClusterIdentity("sim", b"a secret of the simulated ring.")
 
 ADMIN_NAME = "people"
 

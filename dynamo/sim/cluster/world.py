@@ -513,7 +513,7 @@ class World:
             for target in batches:
                 peer = self.hosts.get(target)
                 if peer is not None and peer.node is None:
-                    node.lost(target)
+                    node.on_send_failed(target)
 
     def _die(self, host: Host) -> None:
         if host.name in self.clones.names:

@@ -109,7 +109,7 @@ def test_reads_prefer_replicas_that_are_not_suspect():
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v")
-    hand.nodes[a].lost(b)
+    hand.nodes[a].on_send_failed(b)
     hand.sent.clear()
     hand.read(a)
     assert [dst for _, dst, msg in hand.sent if isinstance(msg, m.Fetch)] == [c]
