@@ -53,7 +53,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.config import Config
-from dynamo.core.base.frames import LIFE_BITS
+from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import Pace
@@ -164,7 +164,7 @@ class Node:
         self.recount = context.add(Recount(context))
         # Request numbers start at a random value in every boot, so that a late acknowledgement for
         # an earlier boot cannot count for another put, even after a disk was wiped.
-        ident = rng.getrandbits(LIFE_BITS)
+        ident = rng.getrandbits(IDENT_BITS)
         context.request_id_base = ident << REQUEST_ID_BITS
         self.detector = context.add(FailureDetector(context, self.cluster.peers()))
         self.gossip = context.add(Gossip(context, list(seeds)))

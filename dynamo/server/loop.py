@@ -15,8 +15,8 @@ silent for `suspicion_ms`, because a node with an empty disk counts from 1 again
 the one in the cluster state (see `rollback`) is always a ghost. Its queries about the ring are
 still served, so that the sender can learn the right counter.
 
-`Ages` estimates how long a frame was buffered, for example during a SIGSTOP or a long commit, so
-the core can drop messages that are past their deadline.
+`DelayEstimator` estimates how long a frame was buffered, for example during a SIGSTOP or a long
+commit, so the core can drop messages that are past their deadline.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ import zmq
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import (
     NO_TAG,
-    Ages,
+    DelayEstimator,
     Frame,
     decode_frame,
     encode_frame,
@@ -156,8 +156,8 @@ class Server:
         self._stats = node.stats
         self._quiet = RateLimitedLog(log.warning)
         self._hourly = RateLimitedLog(log.warning, 3_600_000) if settings.door == "open" else None
-        self._ages = Ages()
-        self._client_ages = Ages()
+        self._ages = DelayEstimator()
+        self._client_ages = DelayEstimator()
         self._running = True
         self._admission = Admission(settings.requests_per_s, monotonic_ms())
         self._replies: list[tuple[Any, Message]] = []

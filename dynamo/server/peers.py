@@ -29,7 +29,7 @@ from contextlib import suppress
 
 import zmq
 
-from dynamo.core.base.frames import IDENT, LIFE_BITS
+from dynamo.core.base.frames import IDENT_BITS, IDENT_MASK
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NAME
 from dynamo.net.addresses import Address
@@ -68,7 +68,7 @@ class _Life:
         This applies only while the latest boot is still sending: a node that lost its disk counts
         from 1 again, and the ring may not know its previous counter yet.
         """
-        earlier = boot >> LIFE_BITS < self.boot >> LIFE_BITS
+        earlier = boot >> IDENT_BITS < self.boot >> IDENT_BITS
         return earlier and now_ms - self.heard_ms < suspicion_ms
 
 
@@ -289,7 +289,7 @@ class Peers:
                 sender, boot
             ):
                 return True
-            if (boot ^ life.boot) & IDENT:
+            if (boot ^ life.boot) & IDENT_MASK:
                 self._meet_anew(sender, life.boot != 0)
             life.boot = boot
         life.heard_ms = now_ms

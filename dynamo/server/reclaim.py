@@ -40,7 +40,7 @@ class Compactable(Protocol):
 
     def disk_bytes(self) -> int: ...
 
-    def free_ok(self) -> bool: ...
+    def has_free_space(self) -> bool: ...
 
     def is_cramped(self) -> bool: ...
 
@@ -112,7 +112,7 @@ class Reclaimer:
         return size - volume.size - self._overhead >= max(OBSOLETE_BYTES_MIN, size * OBSOLETE_SHARE)
 
     def _is_due(self, store: Compactable, volume: Volume) -> bool:
-        peak, full = self._peak, not store.free_ok()
+        peak, full = self._peak, not store.has_free_space()
         was_full, self._was_full = self._was_full, full
         if full and (not was_full or volume != peak):
             return True

@@ -48,9 +48,9 @@ def open_store(
     """Open the store of `node` in `cluster`: RocksDB at `path`, or a MemoryStore for "memory".
 
     `interval_ms` and `monotonic` (a clock in seconds) are needed only for "interval" durability.
-    `reserve_bytes` is the free disk space below which `free_ok` returns False. It defaults to 1
-    GiB, or 5 % of the disk if that is less. Raises StoreError or a subclass, and ValueError for
-    invalid arguments.
+    `reserve_bytes` is the free disk space below which `has_free_space` returns False. It defaults
+    to 1 GiB, or 5 % of the disk if that is less. Raises StoreError or a subclass, and ValueError
+    for invalid arguments.
     """
     if durability not in DURABILITIES:
         raise ValueError(f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}")

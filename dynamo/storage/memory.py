@@ -192,8 +192,8 @@ class MemoryStore:
         del self._losses[: self._told]
         self._told = 0
 
-    def report_losses(self, hear: Callable[[int, bytes, bytes | None], None]) -> None:
-        self._hear = hear
+    def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
+        self._hear = listener
         self._tell_losses()
 
     def _tell_losses(self) -> None:
@@ -204,7 +204,7 @@ class MemoryStore:
     def checkpoint(self, path: Path) -> None:
         raise StoreError("this node keeps nothing on disk, so there is nothing to copy")
 
-    def free_ok(self) -> bool:
+    def has_free_space(self) -> bool:
         return not self.disk_full
 
     def directory_error(self) -> str:

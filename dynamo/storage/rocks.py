@@ -430,7 +430,7 @@ class RocksStore:
     def disk_bytes(self) -> int:
         return disk_bytes(self._path)
 
-    def free_ok(self) -> bool:
+    def has_free_space(self) -> bool:
         # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
         if not self._free:
             self._free = self._has_room()
@@ -472,8 +472,8 @@ class RocksStore:
 
     # --- Corruption ------------------------------------------------------------------------------
 
-    def report_losses(self, hear: Callable[[int, bytes, bytes | None], None]) -> None:
-        self._hear = hear
+    def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
+        self._hear = listener
         for gap in self._losses.gaps:
             self._tell(gap)
 

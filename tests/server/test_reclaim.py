@@ -39,7 +39,7 @@ class FakeStore:
     def is_cramped(self):
         return self.cramped
 
-    def free_ok(self):
+    def has_free_space(self):
         return self.has_space
 
     def compact(self):

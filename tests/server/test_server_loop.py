@@ -281,7 +281,7 @@ def test_frames_of_an_earlier_boot_are_dropped_until_the_later_goes_silent(
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
     push = rig.peer_out()
     for boot, seq in ((5, 1), (4, 2), (5, 3), (6, 4), (5, 5)):
-        life = boot << frames.LIFE_BITS | 77
+        life = boot << frames.IDENT_BITS | 77
         push.send(frames.encode_frame(rig.tag, "n2", life, 0, [m.Ping(seq)]))
     rig.turn_until(lambda: rig.node.stats["frames_of_ghosts"] == 2)
     assert [message.seq for _, message, _ in rig.node.seen] == [1, 3, 4]
@@ -305,7 +305,7 @@ def test_frames_of_a_boot_known_to_have_ended_are_always_dropped(
     # (5, 77) is the same process as (6, 77), before its boot number was raised.
     for seq, (number, ident) in enumerate(((6, 77), (5, 77), (5, 78), (7, 79))):
         clock[0] += rig.settings.config.suspicion_ms
-        life = number << frames.LIFE_BITS | ident
+        life = number << frames.IDENT_BITS | ident
         push.send(frames.encode_frame(rig.tag, "n2", life, 0, [m.Ping(seq)]))
         rig.turn_until(
             lambda seq=seq: len(rig.node.seen) + rig.node.stats["frames_of_ghosts"] > seq
@@ -609,7 +609,7 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     push, cluster = rig.peer_out(), rig.node.cluster
 
     def say(boot: int, seq: int, sender: str = "n3") -> None:
-        life = boot << frames.LIFE_BITS
+        life = boot << frames.IDENT_BITS
         push.send(frames.encode_frame(rig.tag, sender, life, 0, [m.Ping(seq)]))
 
     def ghosts(count: int) -> None:

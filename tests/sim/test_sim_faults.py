@@ -292,7 +292,7 @@ def test_frames_of_a_frozen_host_are_accepted_again_after_a_while() -> None:
     cluster.run(3_100)
     cluster.put("n1")
     assert max(cluster.stats(name)["expired"] for name in ("n2", "n3")) > 0
-    cluster.run(2 * frames.Ages.WINDOW_MS)
+    cluster.run(2 * frames.DelayEstimator.WINDOW_MS)
     assert cluster.put("n1").response is not None
     cluster.run(1_000)
     assert cluster.world.unsettled() == ("", "")

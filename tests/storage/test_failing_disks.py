@@ -317,12 +317,12 @@ def test_store_survives_a_disk_filling_up_during_compaction(
     rest = fill_up(disk, leave=2 << 20)
     store._db.compact_range(None, None)
     assert store._db.property_int_value("rocksdb.background-errors")
-    assert not store.free_ok()
+    assert not store.has_free_space()
     check_rows(store, 600)
     put_rows(store, range(600, 620))  # small commits, as for metadata and deletes, still work
 
     rest.unlink()
-    assert store.free_ok()
+    assert store.has_free_space()
     put_rows(store, range(620, 800))
     await_compaction(store)
     check_rows(store, 800)

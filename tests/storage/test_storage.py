@@ -732,17 +732,17 @@ def test_free_space_below_the_reserve_is_detected_and_recovers(
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert store.free_ok()
+    assert store.has_free_space()
     free = 1_023 << 20
-    assert store.free_ok()  # looked up once per batch
+    assert store.has_free_space()  # looked up once per batch
     fill(store, b"a")
     store.commit()
-    assert not store.free_ok()
+    assert not store.has_free_space()
     free = 1_025 << 20
-    assert store.free_ok()
+    assert store.has_free_space()
     store.close()
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1", reserve_bytes=1_026 << 20)
-    assert not store.free_ok()
+    assert not store.has_free_space()
     store.close()
 
 
@@ -763,11 +763,11 @@ def test_reserve_scales_down_on_a_small_disk_and_an_inaccessible_one_is_not_call
         free = told
         fill(store, b"a")
         store.commit()
-        found.append(store.free_ok())
+        found.append(store.has_free_space())
     assert found == [True, False, True, False]
     assert "not accessible" in store.directory_error()
     free = 0
-    assert (store.free_ok(), store.directory_error()) == (False, "")
+    assert (store.has_free_space(), store.directory_error()) == (False, "")
     store.close()
 
 
@@ -810,9 +810,9 @@ def test_memory_store_restores_a_snapshot_repeatedly() -> None:
 
 def test_memory_store_can_simulate_a_full_disk() -> None:
     store = MemoryStore()
-    assert store.free_ok()
+    assert store.has_free_space()
     store.disk_full = True
-    assert not store.free_ok()
+    assert not store.has_free_space()
 
 
 def test_failed_memory_store_works_again_after_a_crash() -> None:

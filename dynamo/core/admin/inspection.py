@@ -204,7 +204,7 @@ class Inspection:
                 "copies": self._table.replicas,
             },
             "settings": self.settings(),
-            "writable": self._store.free_ok(),
+            "writable": self._store.has_free_space(),
             "directory_error": self._store.directory_error(),
             "peers": self._detector.states(),
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),

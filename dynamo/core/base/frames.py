@@ -9,9 +9,9 @@ One frame is one ZeroMQ message, a single part, holding all messages of one step
     tag       8 bytes that identify the cluster but do not authenticate (CURVE does that);
               frames from another cluster are dropped
     sender    the node's name or a client's random id; never trusted for routing replies
-    boot      the sender's boot counter above LIFE_BITS random bits. A lower counter is an
+    boot      the sender's boot counter above IDENT_BITS random bits. A lower counter is an
               earlier process; an equal counter with other bits means that the disk was reset
-    sent_ms   the sender's monotonic clock, used to estimate the frame's delay (see `Ages`)
+    sent_ms   the sender's monotonic clock, to estimate the frame's delay (see `DelayEstimator`)
 
 Unknown message types and extra trailing fields come from newer senders and are skipped. Any other
 invalid content causes the whole frame to be rejected.
@@ -31,8 +31,8 @@ from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message, O
 
 VERSION = 1
 GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has groups
-LIFE_BITS = 22
-IDENT = (1 << LIFE_BITS) - 1  # mask for the random, per-process part of a boot
+IDENT_BITS = 22
+IDENT_MASK = (1 << IDENT_BITS) - 1  # mask for the random, per-process part of a boot
 MAGIC = b"dy"
 NO_TAG = bytes(8)  # the cluster tag of a client that does not know its ring yet
 
@@ -93,19 +93,19 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     if crc32(body) != crc:
         raise Malformed("checksum mismatch", reason="checksum")
     try:
-        theirs, sender, boot, sent_ms, messages = _decoders_of(allowed)[0](body)
+        sender_tag, sender, boot, sent_ms, messages = _decoders_of(allowed)[0](body)
     except _UNREADABLE:
-        theirs, sender, boot, sent_ms, messages = _one_by_one(body, tag, allowed)
-    if tag and theirs != tag:
+        sender_tag, sender, boot, sent_ms, messages = _decode_each(body, tag, allowed)
+    if tag and sender_tag != tag:
         raise Malformed("frame from another cluster", reason="cluster")
     return sender, boot, sent_ms, messages
 
 
-def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, int, int, list[Any]]:
+def _decode_each(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, int, int, list[Any]]:
     """The slow path of `decode_frame`, for a body with unknown or invalid content."""
     try:
-        theirs, sender, boot, sent_ms, packed = _decode_raw(body)
-        if tag and theirs != tag:
+        sender_tag, sender, boot, sent_ms, packed = _decode_raw(body)
+        if tag and sender_tag != tag:
             raise Malformed("frame from another cluster", reason="cluster")
         numbers = [_number_of(_decode(one)) for one in packed]
     except _UNREADABLE as error:
@@ -114,7 +114,7 @@ def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, in
     for number, _ in known:
         if KINDS[number] not in allowed:
             raise Malformed(f"unexpected kind {KINDS[number].__name__}", reason="kind")
-    return theirs, sender, boot, sent_ms, [unpack(one, allowed) for _, one in known]
+    return sender_tag, sender, boot, sent_ms, [unpack(one, allowed) for _, one in known]
 
 
 def _number_of(fields: Any) -> int:
@@ -148,7 +148,7 @@ def only_claims(messages: list[Message]) -> bool:
     return bool(messages) and all(type(message) in (Claim, Origin) for message in messages)
 
 
-class _Offset:
+class _ClockOffset:
     """The clock offset of one sender, and the late frames since it was last confirmed."""
 
     __slots__ = ("at_ms", "first_late_ms", "last_late_ms", "least", "least_late", "moments")
@@ -162,7 +162,7 @@ class _Offset:
         self.moments = 0  # separate moments at which late frames arrived
 
 
-class Ages:
+class DelayEstimator:
     """Estimates how long each frame was delayed, using both sides' monotonic clocks.
 
     A frame can wait in a buffer while either process is suspended and arrive with its timeout
@@ -181,7 +181,7 @@ class Ages:
     MOMENTS_MIN = 8  # consecutive moments with only late frames before a reset
 
     def __init__(self, limit: int = 10_000) -> None:
-        self._base: OrderedDict[tuple[str, int], _Offset] = OrderedDict()
+        self._base: OrderedDict[tuple[str, int], _ClockOffset] = OrderedDict()
         self._limit = limit
 
     def age_ms(self, sender: str, boot: int, sent_ms: int, now_ms: int) -> int:
@@ -190,7 +190,7 @@ class Ages:
         if seen is None:
             if len(self._base) >= self._limit:
                 self._base.popitem(last=False)
-            self._base[sender, boot] = _Offset(diff, now_ms)
+            self._base[sender, boot] = _ClockOffset(diff, now_ms)
             return 0
         base = seen.least + (now_ms - seen.at_ms) // self.CREEP_MS
         if diff <= base:

@@ -77,8 +77,8 @@ class Store(Protocol):
         """
         ...
 
-    def report_losses(self, hear: Callable[[int, bytes, bytes | None], None]) -> None:
-        """Register `hear(space, start, end)`, called when unreadable rows in a range are dropped.
+    def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
+        """Register `listener(space, start, end)`, called when unreadable rows are dropped.
 
         It runs inside the `get`, `scan`, `write` or `commit` that found the corruption and must not
         use the store. Other rows in the range may remain. A loss is reported again in the next run
@@ -88,12 +88,12 @@ class Store(Protocol):
         """
         ...
 
-    def free_ok(self) -> bool:
+    def has_free_space(self) -> bool:
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
     def directory_error(self) -> str:
-        """Return why `free_ok` was last False if the cause was not a lack of space, or else ""."""
+        """Return why `has_free_space` was last False, unless space was short, or else ""."""
         ...
 
     def close(self, clean: bool = True) -> None:

@@ -30,7 +30,7 @@ from typing import Any
 import mmh3
 import msgspec
 
-from dynamo.core.base.frames import IDENT, LIFE_BITS
+from dynamo.core.base.frames import IDENT_BITS, IDENT_MASK
 from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
@@ -303,7 +303,11 @@ class ClusterState:
         asks.
         """
         life = self.lives.get(name)
-        return life is not None and life.number > boot >> LIFE_BITS and life.ident != boot & IDENT
+        return (
+            life is not None
+            and life.number > boot >> IDENT_BITS
+            and life.ident != boot & IDENT_MASK
+        )
 
     def peers(self) -> list[str]:
         """Return all other nodes, members or not, that have not left or been removed."""

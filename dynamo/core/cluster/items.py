@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 import mmh3
 
-from dynamo.core.base.frames import LIFE_BITS
+from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.messages import ALL
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
@@ -61,7 +61,7 @@ GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
 RUNNING, ABORTED = range(2)  # Task.state
 
 EPOCH_BITS = 8  # the low bits of Life.number count boots that peers may not have heard of
-CONTESTED = 1 << LIFE_BITS  # Life.ident: two different boots had this number
+CONTESTED = 1 << IDENT_BITS  # Life.ident: two different boots had this number
 
 # Roles in Key.allow. The first three can be limited to a bucket or key prefix.
 READ, WRITE, DELETE, ADMIN, METRICS, NODE = "read", "write", "delete", "admin", "metrics", "node"

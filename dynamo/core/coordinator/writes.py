@@ -209,7 +209,7 @@ class Writes:
             raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
             raise Refused(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
-        if not flags & DELETE and not self._store.free_ok():
+        if not flags & DELETE and not self._store.has_free_space():
             if error := self._store.directory_error():
                 raise Refused(NOT_READY, f"{self._me} cannot write, because {error}")
             raise Refused(

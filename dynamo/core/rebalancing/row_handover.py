@@ -412,7 +412,7 @@ class RowHandover:
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
-        if objs and not self._store.free_ok():
+        if objs and not self._store.has_free_space():
             self._outbox.append((sender, m.Offered(req, 0, [])))
             return
         for skey, obj in objs:

@@ -137,7 +137,7 @@ class Replica:
 
     def has_room(self, obj: bytes) -> bool:
         """Whether there is space for an object. A nearly full disk accepts only small ones."""
-        return len(obj) <= SMALL_BYTES or self._store.free_ok()
+        return len(obj) <= SMALL_BYTES or self._store.has_free_space()
 
     def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
         checksum = digest(obj, seed(skey))[:CHECKSUM_BYTES]

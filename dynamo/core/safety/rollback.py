@@ -34,7 +34,7 @@ Sources: Cassandra's generation; riak_kv#679, #1094.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.frames import LIFE_BITS
+from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
@@ -54,7 +54,7 @@ class Rollback:
     """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
 
     def __init__(self, context: NodeContext, ident: int) -> None:
-        """`ident` consists of LIFE_BITS random bits."""
+        """`ident` consists of IDENT_BITS random bits."""
         self._duplicates = context.component(Duplicates)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
@@ -86,7 +86,7 @@ class Rollback:
             self._cluster.vouch(False)
 
     def _begin(self, number: int) -> None:
-        self.boot = number << LIFE_BITS | self._ident
+        self.boot = number << IDENT_BITS | self._ident
         self._count(number)
 
     def _count(self, number: int) -> None:

@@ -241,7 +241,7 @@ class GossipCluster:
         talker.outbox.clear()
         for receiver, batch in batches.items():
             frame = frames.encode_frame(
-                TAG, talker.cluster.name, 1 << frames.LIFE_BITS, self.now_ms, batch
+                TAG, talker.cluster.name, 1 << frames.IDENT_BITS, self.now_ms, batch
             )
             self.frames += 1
             self.bytes_sent += len(frame)

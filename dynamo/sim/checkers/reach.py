@@ -45,7 +45,7 @@ ANSWERS = (
     errors.ValueTooLarge,
 )
 # The time that peers need to adjust to a clock that was frozen.
-UNDERSTOOD_MS = 2 * frames.Ages.WINDOW_MS + frames.Ages.MOMENT_MS
+UNDERSTOOD_MS = 2 * frames.DelayEstimator.WINDOW_MS + frames.DelayEstimator.MOMENT_MS
 SLACK_MS = 60  # for node turns, round trips and the client's safety margin
 NOTICED_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
 

@@ -290,7 +290,7 @@ class World:
         host.disk.stepping = False
         self._learn(host, host.node)
         host.boot = host.node.boot
-        host.ages = frames.Ages()
+        host.ages = frames.DelayEstimator()
         host.boots = {}
         host.paused = False
         self.record("start", name)

@@ -8,7 +8,7 @@ A process can crash at three points in a step (N1 defines the required result):
 
 The disk survives a crash. These disk faults can be injected:
 
-    full         free space is below the reserve, and `free_ok` is false
+    full         free space is below the reserve, and `has_free_space` is false
     unreadable   the next row read fails, and the store becomes unusable (S3)
     fsync        the next commit fails, and the store becomes unusable; the batch may or may not
                  have persisted
@@ -301,7 +301,7 @@ class Host:
         self.doom = ""  # where its next writing step crashes
         self.down_ms = 0  # how long it then stays down
         self.lost_ms = -1  # when its disk last lost data
-        self.ages = frames.Ages()
+        self.ages = frames.DelayEstimator()
         self.boots: dict[str, tuple[int, int]] = {}  # peer -> boot, when heard
         self.seen_hash = 0  # its node's cluster state hash at the world's last check
         self.forsaken = False  # permanently lost and never restarted
@@ -310,7 +310,7 @@ class Host:
         """Like the server's check: whether a frame is from an earlier boot than the latest seen."""
         last, heard_ms = self.boots.get(peer, (0, 0))
         if boot != last:
-            earlier = boot >> frames.LIFE_BITS < last >> frames.LIFE_BITS
+            earlier = boot >> frames.IDENT_BITS < last >> frames.IDENT_BITS
             if earlier and clock_ms - heard_ms < suspicion_ms:
                 return True
             if self.node is not None and self.node.cluster.outlived(peer, boot):

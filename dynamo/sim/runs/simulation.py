@@ -19,7 +19,7 @@ import traceback
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dynamo.core.base.frames import Ages
+from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
 from dynamo.sim.checkers.handoff import Handoff
@@ -225,7 +225,7 @@ def _patience_ms(drawn: Draw, world: World) -> int:
     # Frames that are still delayed.
     storm_ms = drawn.config.suspicion_ms + drawn.weather.straggle_ms
     if "freeze" in drawn.kinds:
-        storm_ms += 2 * Ages.WINDOW_MS  # until peers adjust to a frozen clock
+        storm_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
     if drawn.steps:  # a newly committed change must finish at its rate limit
         storm_ms += 30_000 + 100 * drawn.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())

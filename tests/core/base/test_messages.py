@@ -103,7 +103,7 @@ def test_invalid_utf8_sender_name_raises_malformed():
 
 
 def test_frame_age_is_the_delay_relative_to_the_fastest_frame():
-    ages = frames.Ages()
+    ages = frames.DelayEstimator()
     assert ages.age_ms("n1", 1, 500, 10_000) == 0
     assert ages.age_ms("n1", 1, 600, 10_100) == 0
     assert ages.age_ms("n1", 1, 700, 15_200) == 5_000, "the frame was delayed in a buffer"
@@ -113,7 +113,7 @@ def test_frame_age_is_the_delay_relative_to_the_fastest_frame():
 
 
 def test_clock_drift_does_not_accumulate_in_frame_age():
-    ages = frames.Ages()
+    ages = frames.DelayEstimator()
     ages.age_ms("n1", 1, 0, 0)
     hour = 3_600_000
     assert ages.age_ms("n1", 1, hour, hour + 360) <= 1
@@ -125,7 +125,7 @@ def test_frame_age_recovers_within_seconds_after_the_senders_clock_pauses(each_m
 
     Recovery must also work for a sender that sends frames rarely.
     """
-    ages = frames.Ages()
+    ages = frames.DelayEstimator()
     for at in range(0, 8_400, each_ms):
         ages.age_ms("n1", 1, at, at)
     arrivals = range(68_400, 88_400, each_ms)
@@ -135,7 +135,7 @@ def test_frame_age_recovers_within_seconds_after_the_senders_clock_pauses(each_m
 
 
 def test_burst_of_delayed_frames_is_not_mistaken_for_a_paused_clock():
-    ages = frames.Ages()
+    ages = frames.DelayEstimator()
     for at in range(0, 10_000, 100):
         ages.age_ms("n1", 1, at, at)
     burst = [ages.age_ms("n1", 1, at, 40_000) for at in range(10_000, 39_000, 100)]
@@ -145,7 +145,7 @@ def test_burst_of_delayed_frames_is_not_mistaken_for_a_paused_clock():
 
 
 def test_number_of_tracked_senders_is_bounded():
-    ages = frames.Ages(limit=10)
+    ages = frames.DelayEstimator(limit=10)
     for i in range(1000):
         ages.age_ms(f"client{i}", 0, 0, i)
     assert len(ages._base) == 10

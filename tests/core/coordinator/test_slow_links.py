@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from dynamo import Client
-from dynamo.core.base.frames import Ages
+from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.cluster.links import ANSWERS, PACE_MS, Links
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.testing import Ring
@@ -29,7 +29,7 @@ def distant(round_trip_ms: int, nodes: int = 5) -> Iterator[tuple[Ring, Client]]
         ring.world.network.slow(client, -round_trip_ms // 4)  # it stays close to every node
         for name in ring.nodes:
             ring.world.network.slow(name, round_trip_ms // 4)
-        ring.advance(2 * Ages.WINDOW_MS / 1000 + 2)  # until the earlier delays are forgotten
+        ring.advance(2 * DelayEstimator.WINDOW_MS / 1000 + 2)  # until old delays are forgotten
         yield ring, kv
 
 
