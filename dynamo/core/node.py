@@ -56,7 +56,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -160,7 +160,7 @@ class Node:
         self.replica = context.add(Replica(context))
         self.replica.ids.load_ids(now_ms)
         self.replica.expiry_index.begin(now_ms)
-        self.pace = context.add(Pace(config.exchange_bytes_per_s, now_ms))
+        self.throttle = context.add(RepairThrottle(config.exchange_bytes_per_s, now_ms))
         self.recount = context.add(Recount(context))
         # Request numbers start at a random value in every boot, so that a late acknowledgement for
         # an earlier boot cannot count for another put, even after a disk was wiped.
@@ -390,7 +390,7 @@ class Node:
                 except Malformed as error:
                     self.stats["malformed"] += 1
                     self.events.append(("malformed", kind.__name__, str(error)))
-        self.pace.record_queue_delay(waited_ms, now_ms)
+        self.throttle.record_queue_delay(waited_ms, now_ms)
 
     def _reject_non_member(self, sender: str) -> None:
         """Reject a message that a non-member is not allowed to send."""
@@ -456,7 +456,7 @@ class Node:
     def _maintain_rows(self, now_ms: int) -> None:
         """Move rows to their replicas, and purge those that are deleted or expired."""
         hints, exchange = self.hints, self.exchange
-        self.hint_delivery.run(now_ms, self.pace.slowed)
+        self.hint_delivery.run(now_ms, self.throttle.backoff)
         doubted = self.replica.identity.take_doubted()
         if doubted:
             for partition in doubted:

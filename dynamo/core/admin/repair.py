@@ -76,21 +76,21 @@ class Repair:
         return lost[:LOST_MAX]
 
     def _pace(self) -> reports.RepairPace:
-        pace = self._exchange.pace
+        throttle = self._exchange.throttle
         return {
             "node": self._me,
-            "paused": pace.paused,
-            "rate_bytes_per_s": pace.rate,
-            "slowed": round(pace.slowed, 1),
+            "paused": throttle.paused,
+            "rate_bytes_per_s": throttle.rate,
+            "slowed": round(throttle.backoff, 1),
         }
 
     def change(self, body: dict[str, Any]) -> reports.RepairPace:
         """Apply a repair command. Raises Refusal if it is invalid."""
-        pace, what = self._exchange.pace, body.get("do")
+        throttle, what = self._exchange.throttle, body.get("do")
         if what in ("pause", "resume"):
-            pace.paused = self._scrub.paused = what == "pause"
+            throttle.paused = self._scrub.paused = what == "pause"
         elif what == "rate":
-            pace.set_rate(self._rate(body.get("bytes_per_s")))
+            throttle.set_rate(self._rate(body.get("bytes_per_s")))
         elif what == "compare":
             self._exchange.compare(self._partition_ids(body.get("arcs")), self._turn.now_ms)
         elif what == "read":

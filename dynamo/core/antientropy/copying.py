@@ -151,7 +151,7 @@ class Copies:
 
     def walks(self, now_ms: int) -> list[Walk]:
         """The tree walks to start or resume now."""
-        if self._bucket.free_ms(now_ms) > now_ms:
+        if self._bucket.ready_at_ms(now_ms) > now_ms:
             return []
         found = list(self._parked.values())
         self._parked.clear()
@@ -224,5 +224,5 @@ class Copies:
             if copy.ask:
                 due = now_ms
         if self._parked or any(c.differ and c.walk is None for c in self.of.values()):
-            due = min(due, self._bucket.free_ms(now_ms))
+            due = min(due, self._bucket.ready_at_ms(now_ms))
         return due

@@ -34,7 +34,7 @@ from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.items import UNKNOWN
@@ -61,7 +61,7 @@ class Exchange:
         self._table = context.component(Table)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
-        self.pace = context.component(Pace)
+        self.throttle = context.component(RepairThrottle)
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
         self.sync_status = context.add(SyncStatus(context))
         self.copies = Copies(context.config.transfer_bytes_per_s, context.started_ms)

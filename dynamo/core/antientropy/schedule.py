@@ -22,7 +22,7 @@ from dynamo.core.antientropy.merkle_diff import (
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.safety.sync_status import SyncStatus
@@ -38,7 +38,7 @@ class Schedule:
         self._config = context.config
         self.stats = context.stats
         self._detector = context.component(FailureDetector)
-        self._pace = context.component(Pace)
+        self._throttle = context.component(RepairThrottle)
         self._sync_status = context.component(SyncStatus)
         self._peer_progress = context.component(PeerProgress)
         self._peers = self._peer_progress.peers
@@ -69,7 +69,7 @@ class Schedule:
     def start(self, now_ms: int) -> None:
         """Start walks, least recently matched first."""
         waiting = {name: peer for name, peer in self._peers.items() if peer.differing}
-        if not waiting or self._pace.free_ms(now_ms, urgent=True) > now_ms:
+        if not waiting or self._throttle.ready_at_ms(now_ms, urgent=True) > now_ms:
             return
         # Walk a partition with one peer at a time: the first supplies most of the missing rows.
         busy = dict.fromkeys(waiting, 0)
@@ -96,7 +96,7 @@ class Schedule:
         partitions that merely differ. Unsynced partitions that have been compared with the fewest
         peers go first: one walk supplies most rows, so the other roots may then already match.
         """
-        unsynced, paused = self._sync_status.open, self._pace.paused
+        unsynced, paused = self._sync_status.open, self._throttle.paused
         partition_ids = [
             partition
             for partition in peer.differing
@@ -115,7 +115,7 @@ class Schedule:
     def ask(self, walk: Walk, now_ms: int) -> None:
         """Send a walk's next request."""
         if not walk.copying:
-            self._pace.ask(now_ms)
+            self._throttle.charge_request(now_ms)
         req = next(self._reqs)
         self._under_way[req] = walk
         self._walks.ask(walk, req, now_ms, self._patience.late.get(walk.peer, 0))
@@ -138,7 +138,7 @@ class Schedule:
 
         Unsynced partitions are never paused, because this replica does not count until it syncs.
         """
-        return self._pace.free_ms(now_ms, urgent=partition in self._sync_status.open)
+        return self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.open)
 
     def _go_on(self, walk: Walk, now_ms: int) -> None:
         """Advance a repair walk: send its next request, make it wait, or finish it."""
@@ -221,7 +221,7 @@ class Schedule:
 
     def _advance(self, walk: Walk, rows: int, size: int, now_ms: int) -> None:
         if not walk.copying:
-            self._pace.take(rows, size, now_ms)
+            self._throttle.charge_page(rows, size, now_ms)
             self._go_on(walk, now_ms)
             return
         self._copies.answered_by(walk, now_ms)
@@ -239,12 +239,12 @@ class Schedule:
             due = min(due, max(walk.due_ms, self._free_ms(walk.partition, now_ms)))
         for name, peer in self._peers.items():
             if peer.differing and self._detector.state(name) == "up":
-                free_ms = self._pace.free_ms(now_ms, self._urgent(peer))
+                free_ms = self._throttle.ready_at_ms(now_ms, self._urgent(peer))
                 due = min(due, free_ms) if free_ms > now_ms else due
         return due
 
     def _urgent(self, peer: Peer) -> bool:
         """Return whether repair is paused but an unsynced partition must be walked anyway."""
-        return self._pace.paused and any(
+        return self._throttle.paused and any(
             partition in self._sync_status.open for partition in peer.differing
         )

@@ -4,9 +4,9 @@ A token bucket limits bytes per second. A page may overdraw it, and the next pag
 of any size therefore get through, and the rate holds over several seconds.
 
 Rows are looked up and merged in the thread that serves clients, so each costs ROW_BYTES on top of
-its size. Each request costs ASK_BYTES when it is sent, which spaces requests out. Costs scale with
-the clients' queuing delay: at ten times the usual delay, background work runs at a tenth of its
-rate. It never stops automatically, because a cluster that is always busy must still converge.
+its size. Each request costs REQUEST_BYTES when it is sent, which spaces requests out. Costs scale
+with the clients' queuing delay: at ten times the usual delay, background work runs at a tenth of
+its rate. It never stops automatically, because a cluster that is always busy must still converge.
 
 Source: riak_kv#689 (tree building that cost a third of throughput).
 """
@@ -17,18 +17,18 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.turn import NEVER_MS
 
 # The default rate. Other background work scales with the configured rate relative to this.
-USUAL_BYTES_PER_S = Config().exchange_bytes_per_s
+DEFAULT_BYTES_PER_S = Config().exchange_bytes_per_s
 # A token bucket holds the tokens for this much time.
 BURST_MS = 250
 ROW_BYTES = 512
 # A request costs its sender 0.3 ms, on a machine where a row costs 0.04 ms. If requests were free,
 # many would be sent at once and their responses would arrive in one step.
-ASK_BYTES = 5_000
+REQUEST_BYTES = 5_000
 # The burst that ordinary repair may use after being idle.
 PACE_BURST_MS = 20
 BUSY_MS = 100  # a node counts as busy for this long after a client request
-CALM_WAIT_MS = 2.0  # queuing delay up to which there is no backoff
-SLOWEST = 16.0
+BACKOFF_THRESHOLD_MS = 2.0  # queuing delay up to which there is no backoff
+BACKOFF_MAX = 16.0
 
 
 class TokenBucket:
@@ -65,18 +65,18 @@ class TokenBucket:
         began_ms, so_far, before = self._second
         self._second = (began_ms, so_far + count, before)
 
-    def free_ms(self, now_ms: int) -> int:
+    def ready_at_ms(self, now_ms: int) -> int:
         """Return when the next page may be requested: `now_ms` or later."""
         self._fill(now_ms)
         return now_ms if self._thousandths > 0 else now_ms + 1 - self._thousandths // self.rate
 
 
-class Pace:
+class RepairThrottle:
     """A node's repair rate limit. Operators can change it at runtime."""
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms, PACE_BURST_MS)
-        self._asked_ms = now_ms - BUSY_MS
+        self._last_request_ms = now_ms - BUSY_MS
         self._wait_ms = 0.0
         self.paused = False
 
@@ -91,26 +91,26 @@ class Pace:
     def record_queue_delay(self, wait_ms: int, now_ms: int) -> None:
         """Record this step's longest client queuing delay, or -1 if there were no requests."""
         if wait_ms >= 0:
-            self._asked_ms = now_ms
+            self._last_request_ms = now_ms
         self._wait_ms += (max(0, wait_ms) - self._wait_ms) / 16
 
     def is_busy(self, now_ms: int) -> bool:
         """Whether there were recent client requests."""
-        return now_ms - self._asked_ms < BUSY_MS
+        return now_ms - self._last_request_ms < BUSY_MS
 
     @property
-    def slowed(self) -> float:
+    def backoff(self) -> float:
         """The current backoff factor."""
-        return min(SLOWEST, max(1.0, self._wait_ms / CALM_WAIT_MS))
+        return min(BACKOFF_MAX, max(1.0, self._wait_ms / BACKOFF_THRESHOLD_MS))
 
-    def ask(self, now_ms: int) -> None:
+    def charge_request(self, now_ms: int) -> None:
         """Charge for one request."""
-        self._bucket.take(ASK_BYTES, now_ms, self.slowed)
+        self._bucket.take(REQUEST_BYTES, now_ms, self.backoff)
 
-    def take(self, rows: int, size: int, now_ms: int) -> None:
+    def charge_page(self, rows: int, size: int, now_ms: int) -> None:
         """Charge for a page that was compared or transferred."""
-        self._bucket.take(size + rows * ROW_BYTES, now_ms, self.slowed)
+        self._bucket.take(size + rows * ROW_BYTES, now_ms, self.backoff)
 
-    def free_ms(self, now_ms: int, urgent: bool = False) -> int:
+    def ready_at_ms(self, now_ms: int, urgent: bool = False) -> int:
         """Return when the next page may be requested: never while paused, unless it is urgent."""
-        return NEVER_MS if self.paused and not urgent else self._bucket.free_ms(now_ms)
+        return NEVER_MS if self.paused and not urgent else self._bucket.ready_at_ms(now_ms)

@@ -151,8 +151,8 @@ class HintDelivery:
 
     # --- delivery -----------------------------------------------------------------------------
 
-    def run(self, now_ms: int, slowed: float = 1.0) -> None:
-        """Send hints to every reachable target. `slowed` is the backoff factor from `pace`."""
+    def run(self, now_ms: int, backoff: float = 1.0) -> None:
+        """Send hints to every reachable target. `backoff` is the backoff factor from `pace`."""
         hints = self._hints
         self._now_ms = now_ms
         if self._sent:
@@ -167,7 +167,7 @@ class HintDelivery:
                 self._reroute()
         if hints.has_work:
             hints.has_work = False
-            window = max(1, int(self._config.hint_batch / slowed))
+            window = max(1, int(self._config.hint_batch / backoff))
             for hint_target, owed in list(hints.owed.items()):
                 if self._detector.state(hint_target) == "up":
                     self._send(hint_target, owed, now_ms, window)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import USUAL_BYTES_PER_S, Pace
+from dynamo.core.base.pace import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
@@ -26,13 +26,13 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
 # Rows per rebuild slice, and the pause between slices at the default repair rate. Lowering that
-# rate slows rebuilds too. The pause is longer while there are client requests, and up to SLOWEST
-# times longer again while they are queuing. Five nodes that share two cores and all rebuild lose 5
-# to 7% of their throughput (`python -m bench reunion`).
+# rate slows rebuilds too. The pause is longer while there are client requests, and up to
+# BACKOFF_MAX times longer again while they are queuing. Five nodes that share two cores and all
+# rebuild lose 5 to 7% of their throughput (`python -m bench reunion`).
 SLICE_ROWS = 350
 SLICE_MS = 10
 BUSY_SLICE_MS = 40
-SLOWEST = 4.0
+BACKOFF_MAX = 4.0
 PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 
 LIFE = b"\xff\xff\xff"  # key of the boot number that saved the trees; sorts after all partitions
@@ -45,7 +45,7 @@ class Recount:
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
         self.stats = context.stats
-        self._pace = context.component(Pace)
+        self._throttle = context.component(RepairThrottle)
         self._replica = context.component(Replica)
         self._trees = self._replica.trees
         self._expiry_index = self._replica.expiry_index
@@ -100,7 +100,7 @@ class Recount:
         if not growing or now_ms < self.next_due_ms():
             return
         self._ran_ms = now_ms
-        spare = self._pace.is_busy(now_ms) and not urgent
+        spare = self._throttle.is_busy(now_ms) and not urgent
         self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
         left = SLICE_ROWS
         while growing and left > 0:
@@ -126,8 +126,8 @@ class Recount:
         """Return when `run` is next due."""
         if not self._trees.growing:
             return NEVER_MS
-        pace = self._pace
-        slower = min(pace.slowed, SLOWEST)
+        throttle = self._throttle
+        slower = min(throttle.backoff, BACKOFF_MAX)
         if not self._urgent:
-            slower *= USUAL_BYTES_PER_S / pace.rate
+            slower *= DEFAULT_BYTES_PER_S / throttle.rate
         return self._ran_ms + int(self._pause_ms * slower)

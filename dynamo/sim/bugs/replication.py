@@ -104,7 +104,7 @@ def hints_forgotten_at_restart(patcher: Patcher) -> None:
 @bug("riak#1135: hints that are never delivered", "I9", near=FALLS)
 def hints_never_delivered(patcher: Patcher) -> None:
     """Hints are stored but never delivered."""
-    patcher.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
+    patcher.set(HintDelivery, "run", lambda self, now_ms, backoff: None)
 
 
 @bug("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT, Asked
 from dynamo.core.base import messages as m
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
@@ -519,7 +519,7 @@ def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
     hand = Hand(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
     load(hand, 120, missing_at="n3")
     for name in ("n1", "n2"):
-        hand.nodes[name].exchange.pace.paused = True
+        hand.nodes[name].exchange.throttle.paused = True
     hand.kill("n3")
     hand.stores["n3"].unclean = True
     hand.start("n3")
@@ -540,8 +540,8 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     for peer in exchange._peers.values():
         peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     for _ in range(200):
-        exchange.pace.record_queue_delay(20, hand.now)
-    exchange.pace.take(0, 1 << 14, hand.now)  # use up the budget saved while idle
+        exchange.throttle.record_queue_delay(20, hand.now)
+    exchange.throttle.charge_page(0, 1 << 14, hand.now)  # use up the budget saved while idle
     exchange.stir()
     steps = []
     for _ in range(2_000):
@@ -560,43 +560,43 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
 def test_pausing_repair_does_not_stop_an_unsynced_replica():
     hand = Hand(replica_timeout_ms=100_000, exchange_ms=200)
     for node in hand.nodes.values():
-        node.exchange.pace.paused = True
+        node.exchange.throttle.paused = True
     load(hand, 30, missing_at="n3")
     hand.settle(3_000)
     assert not roots_agree(hand)
-    hand.nodes["n3"].exchange.pace.paused = False
+    hand.nodes["n3"].exchange.throttle.paused = False
     hand.run(5_000)
     assert roots_agree(hand)
-    hand.nodes["n3"].exchange.pace.paused = True
+    hand.nodes["n3"].exchange.throttle.paused = True
     hand.kill("n3")
     hand.wipe("n3")
-    hand.start("n3").exchange.pace.paused = True
+    hand.start("n3").exchange.throttle.paused = True
     hand.run(3_000)
     assert hand.nodes["n3"].ready
 
 
 def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
-    pace = Pace(1_000_000, 0)
+    throttle = RepairThrottle(1_000_000, 0)
     sent, now = 0, 0
     while now < 10_000:
-        now = max(now + 1, pace.free_ms(now))
-        pace.take(0, 50_000, now)
+        now = max(now + 1, throttle.ready_at_ms(now))
+        throttle.charge_page(0, 50_000, now)
         sent += 50_000
     assert 9_000_000 <= sent <= 11_000_000
     for _ in range(200):
-        pace.record_queue_delay(20, 0)
-    assert 9 < pace.slowed <= 10
+        throttle.record_queue_delay(20, 0)
+    assert 9 < throttle.backoff <= 10
     start = sent
     while now < 20_000:
-        now = max(now + 1, pace.free_ms(now))
-        pace.take(0, 50_000, now)
+        now = max(now + 1, throttle.ready_at_ms(now))
+        throttle.charge_page(0, 50_000, now)
         sent += 50_000
     assert 900_000 <= sent - start <= 1_200_000
     for _ in range(200):
-        pace.record_queue_delay(10_000, 0)
-    assert pace.slowed == 16, "the slowdown is capped, so a busy ring still converges"
-    pace.paused = True
-    assert pace.free_ms(now) > 1 << 60
+        throttle.record_queue_delay(10_000, 0)
+    assert throttle.backoff == 16, "the slowdown is capped, so a busy ring still converges"
+    throttle.paused = True
+    assert throttle.ready_at_ms(now) > 1 << 60
 
 
 def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) -> dict:

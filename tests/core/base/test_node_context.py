@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.rows.recount import Recount
 from dynamo.core.rows.replica import Replica
@@ -21,7 +21,7 @@ def context() -> NodeContext:
 
 
 def test_a_component_cannot_be_built_before_its_dependencies(context: NodeContext) -> None:
-    context.add(Pace(1_000, 0))
+    context.add(RepairThrottle(1_000, 0))
     with pytest.raises(LookupError, match="Replica"):
         Recount(context)
     replica = context.add(Replica(context))
@@ -35,6 +35,6 @@ def test_request_ids_cannot_be_used_before_their_base_is_drawn(context: NodeCont
 
 
 def test_a_second_component_of_one_class_is_rejected(context: NodeContext) -> None:
-    context.add(Pace(1_000, 0))
-    with pytest.raises(AssertionError, match="Pace"):
-        context.add(Pace(1_000, 0))
+    context.add(RepairThrottle(1_000, 0))
+    with pytest.raises(AssertionError, match="RepairThrottle"):
+        context.add(RepairThrottle(1_000, 0))

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
-from dynamo.core.base.pace import Pace
+from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
@@ -339,7 +339,7 @@ def test_delivery_to_a_full_disk_backs_off_and_resumes():
 
 @pytest.mark.parametrize(("slowed", "at_once"), [(1.0, 4), (2.0, 2), (16.0, 1)])
 def test_delivery_window_shrinks_under_client_load(monkeypatch, slowed, at_once):
-    monkeypatch.setattr(Pace, "slowed", slowed)
+    monkeypatch.setattr(RepairThrottle, "backoff", slowed)
     hand, hint_target, spare = away(hint_batch=4)
     keys = [str(i) for i in range(300)]
     keys = [k for k in keys if hint_target in hand.owners(k) and spare not in hand.owners(k)][:40]

@@ -255,9 +255,9 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
         node.changes.verbs["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
 
     usual = grown(100)
-    set_rate(node.pace.rate // 100)
+    set_rate(node.throttle.rate // 100)
     assert grown(500) <= 1
-    set_rate(node.pace.rate * 100)
+    set_rate(node.throttle.rate * 100)
     assert usual >= 5
     assert grown(100) >= usual - 1  # without waiting out the long pause
 
@@ -277,11 +277,11 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
             node.replica.identity.set_synced(partition, False)
             node.exchange.watch(partition)
         if others_too:
-            node.pace.set_rate(node.pace.rate // 100)
+            node.throttle.set_rate(node.throttle.rate // 100)
             node.exchange.peer_progress.peers["n2"].unsynced[0] = None
         before = node.replica.trees.rows
         for _ in range(10):
-            node.pace.record_queue_delay(0, hand.now)
+            node.throttle.record_queue_delay(0, hand.now)
             hand.run(20)
         grown.append(node.replica.trees.rows - before)
     assert 3 * grown[0] <= grown[1] >= 15
