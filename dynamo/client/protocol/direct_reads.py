@@ -15,7 +15,7 @@ from dynamo.client.protocol.budget import UNEQUAL, Budget
 from dynamo.client.protocol.op import Attempt, Op
 from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
-from dynamo.core.quorum.levels import level
+from dynamo.core.quorum.levels import resolve_level
 
 
 class DirectReads:
@@ -36,7 +36,7 @@ class DirectReads:
         fallbacks.asked += 1
         if params.pr or params.flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
-        needed = level(params.r, ring.r, ring.n)
+        needed = resolve_level(params.r, ring.r, ring.n)
         owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]
         if needed < 2 or len(owners) < needed or (fallbacks.owed and not fallbacks.allows()):
             return False

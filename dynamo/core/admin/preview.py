@@ -124,7 +124,7 @@ class Preview:
 
     def needed(self, owners: Owners) -> int:
         """Return the larger of the read and write quorums."""
-        return max(levels.of_ring(self._config, len(owners)))
+        return max(levels.default_r_w(self._config, len(owners)))
 
     def usable(self, owners: Owners) -> list[str]:
         """Return the replicas that can currently serve requests."""
@@ -251,7 +251,7 @@ class Preview:
             )
             if given == len(owners):
                 every += 1
-            elif given >= levels.of_ring(self._config, len(owners))[1]:
+            elif given >= levels.default_r_w(self._config, len(owners))[1]:
                 some += 1
         who = ", ".join(names)
         if not every and not some:

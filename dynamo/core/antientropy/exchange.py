@@ -120,7 +120,7 @@ class Exchange:
         if not self.sync_status.open:
             return False
         owners = min(self._config.n, len(self._table.members))
-        return levels.of_ring(self._config, owners)[0] >= owners or any(
+        return levels.default_r_w(self._config, owners)[0] >= owners or any(
             peer.unsynced or not self._detector.usable(name) for name, peer in self._peers.items()
         )
 

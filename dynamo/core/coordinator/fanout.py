@@ -95,12 +95,12 @@ class Fanout:
             self._turn.sync = True
         op.used[me] = None
         missing = []
-        hint_targets = op.hint_targets
-        kept = len(hint_targets) > 1 or not op.is_owner
+        acked_by = op.acked_by
+        kept = len(acked_by) > 1 or not op.is_owner
         doubts, distant = self._detector.peers_not_up, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
-            if name == me or (kept and hint_targets.get(name) == name):
+            if name == me or (kept and acked_by.get(name) == name):
                 continue
             op.uncovered[name] = None
             if name in distant:
@@ -112,7 +112,7 @@ class Fanout:
             else:
                 missing.append(name)
         if kept:
-            for name in hint_targets:  # a fallback node, or this one, has a hint for them
+            for name in acked_by:  # a fallback node, or this one, has a hint for them
                 op.uncovered.pop(name, None)
             missing = [name for name in missing if name in op.uncovered]
         if missing:
@@ -131,7 +131,7 @@ class Fanout:
         reject one, and hints for a node that stays down would fill the disks.
         """
         contacted = [name for name, hint_target in op.waiting.items() if not hint_target]
-        return op.quorum.within(op.hint_targets.keys() | contacted)
+        return op.quorum.is_met_by(op.acked_by.keys() | contacted)
 
     def send(self, op: Put, name: str, hint_target: str, spare: bool = False) -> None:
         """Send the object to a replica, or as a hint for `hint_target`. A `spare` hint is
@@ -186,12 +186,12 @@ class Fanout:
     @staticmethod
     def by_need(op: Put, hint_targets: list[str]) -> list[str]:
         """Order replicas so that those in both replica sets get fallback nodes first."""
-        lists = op.quorum.lists
-        if len(lists) == 1:
+        replica_sets = op.quorum.replica_sets
+        if len(replica_sets) == 1:
             return hint_targets
         return sorted(
             hint_targets,
-            key=lambda hint_target: -sum(hint_target in names for names, _, _ in lists),
+            key=lambda hint_target: -sum(hint_target in names for names, _, _ in replica_sets),
         )
 
     def retarget(self, op: Put) -> None:
@@ -204,18 +204,16 @@ class Fanout:
         self._operations.close(op)
         op.aim(self._routing, self._config.w)
         owners = op.owners
-        op.hint_targets = {
-            owner: node for owner, node in op.hint_targets.items() if owner in owners
-        }
+        op.acked_by = {owner: node for owner, node in op.acked_by.items() if owner in owners}
         op.fallbacks = [
             [node, hint_target] for node, hint_target in op.fallbacks if hint_target in owners
         ]
-        op.acked = list(dict.fromkeys(op.hint_targets.values()))
+        op.acked = list(dict.fromkeys(op.acked_by.values()))
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        if op.is_owner and self._me not in op.hint_targets:
+        if op.is_owner and self._me not in op.acked_by:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
             self._replica.merge(op.partition, op.skey, op.obj, op.superseded)
             op.step = self._turn.step
@@ -329,7 +327,7 @@ class Fanout:
             return True
         op.step = self._turn.step
         op.acked.clear()
-        op.hint_targets.clear()
+        op.acked_by.clear()
         op.fallbacks.clear()
         if op.is_owner:
             op.count(self._me, "")
@@ -343,7 +341,7 @@ class Fanout:
 
     def progress(self, op: Put) -> None:
         """Respond at W, and finish when every replica has the write or a hint."""
-        if not op.done and op.met:
+        if not op.done and op.has_quorum:
             self._respond(op)
         if not op.uncovered:
             self._finish(op)
@@ -352,7 +350,7 @@ class Fanout:
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
         if not op.uncovered and op.done:
             self._operations.close(op)
-        elif not op.waiting and not op.done and not op.uncovered and not op.met:
+        elif not op.waiting and not op.done and not op.uncovered and not op.has_quorum:
             if op.spared:
                 self.cover_spared(op)
                 self.cover(op, list(op.uncovered))

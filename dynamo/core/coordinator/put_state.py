@@ -10,7 +10,7 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation
 from dynamo.core.coordinator.routing import Routing
-from dynamo.core.quorum.write_quorum import WriteQuorum, of_write
+from dynamo.core.quorum.write_quorum import WriteQuorum, quorum_for_write
 from dynamo.core.values import dvv
 
 
@@ -40,12 +40,12 @@ class Put(Operation):
     """
 
     __slots__ = (
+        "acked_by",
         "actor",
         "asking",
         "clock",
         "context",
         "fallbacks",
-        "hint_targets",
         "is_owner",
         "levels",
         "maybe",
@@ -101,7 +101,7 @@ class Put(Operation):
         self.asking = 0  # responses to the put id lookup that are still needed
         # The actors to remove from the context after that lookup; None until they are determined.
         self.purged: list[bytes] | None = None
-        self.hint_targets: dict[str, str] = {}  # replica -> the node that acknowledged for it
+        self.acked_by: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.fallbacks: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store
         self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
@@ -113,30 +113,30 @@ class Put(Operation):
         self.owners = routing.table.writers(self.partition)
         self.is_owner = routing.me in self.owners
         w, pw = self.levels
-        self.quorum = of_write(default_w, register.write_sets, w, pw)
+        self.quorum = quorum_for_write(default_w, register.write_sets, w, pw)
 
     def count(self, node: str, hint_target: str) -> None:
         """Count `node` toward W, as a replica or as the fallback for `hint_target`."""
         owner = hint_target or node
-        counted = self.hint_targets.get(owner)
+        counted = self.acked_by.get(owner)
         if counted is None:
             if hint_target and not self.flags & SLOPPY:
                 return
-            self.hint_targets[owner] = node
+            self.acked_by[owner] = node
             if node not in self.acked:
                 self.acked.append(node)
             if hint_target:
                 self.fallbacks.append([node, hint_target])
         elif not hint_target and counted != node:
-            self.hint_targets[owner] = node
-            self.acked = list(dict.fromkeys(self.hint_targets.values()))
+            self.acked_by[owner] = node
+            self.acked = list(dict.fromkeys(self.acked_by.values()))
             self.fallbacks.remove([counted, owner])
 
     @property
-    def met(self) -> bool:
+    def has_quorum(self) -> bool:
         """Whether the write quorum has been reached."""
         quorum = self.quorum
-        return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.met(self.hint_targets))
+        return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.is_met(self.acked_by))
 
     def silent(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""

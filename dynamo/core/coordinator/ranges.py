@@ -32,7 +32,7 @@ from dynamo.core.coordinator.requests import (
     unavailable,
 )
 from dynamo.core.coordinator.routing import Routing
-from dynamo.core.quorum.levels import level
+from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.replica import Replica
 
 
@@ -107,7 +107,7 @@ class Ranges:
         op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
         wanted = op.request.r or properties_of(self._cluster.properties, op.key).r
-        op.r = level(wanted, self._config.r, len(op.owners))
+        op.r = resolve_level(wanted, self._config.r, len(op.owners))
         op.acked, op.pages, op.waiting, op.expected_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
         reachable += self._routing.detector.in_order(self._table.others(op.partition, self._me))

@@ -54,7 +54,7 @@ from dynamo.core.coordinator.requests import (
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.quorum.levels import level
+from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record
@@ -195,9 +195,9 @@ class Reads:
         """Target the partition's current replicas and cap R and PR at their number."""
         op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
-        (r, pr), own, count = op.levels, self._config.r, len(op.owners)
-        op.r = level(r, own, count)
-        op.pr = level(pr, own, count) if pr else 0
+        (r, pr), default, count = op.levels, self._config.r, len(op.owners)
+        op.r = resolve_level(r, default, count)
+        op.pr = resolve_level(pr, default, count) if pr else 0
 
     def _coordinate(self, op: Get) -> None:
         if self._me in op.owners:

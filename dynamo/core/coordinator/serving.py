@@ -36,7 +36,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, as_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.quorum.levels import level
+from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -144,7 +144,7 @@ class Serving:
         record = replica.record(skey)
         if not replica.counts_toward_r(partition, skey, record):
             return False
-        needed = level(request.r, self._config.r, len(readers))
+        needed = resolve_level(request.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed
         context, values = b"", []
         identical = 0

@@ -255,7 +255,7 @@ class Writes:
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
         spare = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
         kept = dict(zip(missing, spare, strict=False))
-        for names, w, pw in op.quorum.lists:
+        for names, w, pw in op.quorum.replica_sets:
             up = [name for name in names if usable(name)]
             if len(up) < pw:
                 raise unavailable(f"pw={pw}", pw, len(up), up)
@@ -298,7 +298,7 @@ class Writes:
 
     def _ask_all(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
-        enough = levels.to_know(self._config, len(op.register.readers))
+        enough = levels.id_lookup_size(self._config, len(op.register.readers))
         op.asking = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
         for name in nodes if op.asking else ():
             self._ask(op, name)
@@ -538,6 +538,6 @@ class Writes:
     def _check_fallbacks(self, op: Put, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
         kept = self._fanout.by_need(op, list(op.owners))[: len(nodes)]
-        if not op.quorum.within(kept):
+        if not op.quorum.is_met_by(kept):
             w = op.quorum.w
             raise unavailable(f"w={w}", w, len(nodes), nodes)

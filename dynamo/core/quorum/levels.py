@@ -20,24 +20,24 @@ def quorum(n: int) -> int:
     return n // 2 + 1
 
 
-def level(requested: int, own: int, owners: int) -> int:
+def resolve_level(requested: int, default: int, owners: int) -> int:
     """Convert a consistency level to a count, capped at `owners`.
 
-    `requested` is a count, QUORUM, ALL or DEFAULT. `own` is the cluster default, where 0 means a
-    majority.
+    `requested` is a count, QUORUM, ALL or DEFAULT. `default` is the cluster default, where 0 means
+    a majority.
     """
-    count = requested or own
+    count = requested or default
     if count > 0:
         return count if count < owners else owners
     return owners if requested == ALL else quorum(owners)
 
 
-def of_ring(config: Config, owners: int) -> tuple[int, int]:
+def default_r_w(config: Config, owners: int) -> tuple[int, int]:
     """The cluster's default R and W for this number of replicas."""
-    return level(0, config.r, owners), level(0, config.w, owners)
+    return resolve_level(0, config.r, owners), resolve_level(0, config.w, owners)
 
 
-def to_know(config: Config, owners: int) -> int:
+def id_lookup_size(config: Config, owners: int) -> int:
     """How many replicas a retry checks for its put id.
 
     This is at least a majority, even if R is 1. Retries are rare, and an unchecked one could become
@@ -46,16 +46,16 @@ def to_know(config: Config, owners: int) -> int:
     return max(config.r, quorum(owners))
 
 
-def to_copy(config: Config, owners: int) -> int:
+def sync_quorum_size(config: Config, owners: int) -> int:
     """How many replicas a node must sync with before it counts in reads.
 
     They overlap every write quorum, and a replica that can serve a read alone knows of the sync.
     """
-    r, w = of_ring(config, owners)
+    r, w = default_r_w(config, owners)
     return max(r, owners - w + 1)
 
 
-def to_decide(config: Config, owners: int) -> int:
+def move_quorum_size(config: Config, owners: int) -> int:
     """The size of a move quorum, which overlaps every other move, read and write quorum."""
-    r, w = of_ring(config, owners)
+    r, w = default_r_w(config, owners)
     return max(owners - r + 1, owners - w + 1, quorum(owners))

@@ -5,48 +5,54 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from functools import lru_cache
 
-from dynamo.core.quorum.levels import level
+from dynamo.core.quorum.levels import resolve_level
 
 
 class WriteQuorum:
     """The acknowledgements that a write needs.
 
-    `lists` holds the current replica set and, during a move, the next. Each needs W disks, of which
-    PW must be replicas rather than fallbacks. `w` and `pw` are the maximums over the sets.
+    `replica_sets` holds the current replica set and, during a move, the next. Each needs W disks,
+    of which PW must be replicas rather than fallbacks. `w` and `pw` are the maximums over the sets.
     """
 
-    __slots__ = ("is_simple", "lists", "pw", "w")
+    __slots__ = ("is_simple", "pw", "replica_sets", "w")
 
-    def __init__(self, lists: Iterable[tuple[tuple[str, ...], int, int]]) -> None:
-        self.lists = tuple(lists)
-        self.w = max([w for _, w, _ in self.lists])
-        self.pw = max([pw for _, _, pw in self.lists])
-        self.is_simple = len(self.lists) == 1 and not self.pw  # any W nodes are enough
+    def __init__(self, replica_sets: Iterable[tuple[tuple[str, ...], int, int]]) -> None:
+        self.replica_sets = tuple(replica_sets)
+        self.w = max([w for _, w, _ in self.replica_sets])
+        self.pw = max([pw for _, _, pw in self.replica_sets])
+        self.is_simple = len(self.replica_sets) == 1 and not self.pw  # any W nodes are enough
 
-    def met(self, hint_targets: Mapping[str, str]) -> bool:
-        """Return whether the quorum is met. `hint_targets` maps each replica to the node that
+    def is_met(self, acked_by: Mapping[str, str]) -> bool:
+        """Return whether the quorum is met. `acked_by` maps each replica to the node that
         acknowledged.
 
         A disk counts once per set, even if it acts for two replicas (C2).
         """
-        for names, w, pw in self.lists:
-            disks = {hint_targets[name] for name in names if name in hint_targets}
-            if len(disks) < w or sum([hint_targets.get(name) == name for name in names]) < pw:
+        for names, w, pw in self.replica_sets:
+            disks = {acked_by[name] for name in names if name in acked_by}
+            if len(disks) < w or sum([acked_by.get(name) == name for name in names]) < pw:
                 return False
         return True
 
-    def within(self, nodes: Container[str]) -> bool:
+    def is_met_by(self, nodes: Container[str]) -> bool:
         """Return whether acknowledgements for these replicas would meet the quorum."""
-        return all(sum([name in nodes for name in names]) >= w for names, w, _ in self.lists)
+        return all(sum([name in nodes for name in names]) >= w for names, w, _ in self.replica_sets)
 
 
 @lru_cache(maxsize=8192)
-def of_write(own: int, lists: tuple[tuple[str, ...], ...], w: int, pw: int) -> WriteQuorum:
+def quorum_for_write(
+    default: int, replica_sets: tuple[tuple[str, ...], ...], w: int, pw: int
+) -> WriteQuorum:
     """The cached quorum for these replica sets and the client's `w` and `pw`.
 
-    `own` is the cluster default, as in `level`.
+    `default` is the cluster default, as in `resolve_level`.
     """
     return WriteQuorum(
-        (names, level(w, own, len(names)), level(pw, own, len(names)) if pw else 0)
-        for names in lists
+        (
+            names,
+            resolve_level(w, default, len(names)),
+            resolve_level(pw, default, len(names)) if pw else 0,
+        )
+        for names in replica_sets
     )

@@ -71,7 +71,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, read_register
 from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Ownership
-from dynamo.core.quorum.levels import to_copy, to_decide
+from dynamo.core.quorum.levels import move_quorum_size, sync_quorum_size
 from dynamo.core.rows.replica import Replica
 
 ATTEMPT_MS = 1_000  # an attempt's promises are not used after this long
@@ -92,14 +92,14 @@ def electors(cur: Sequence[str], forced: Test) -> list[str]:
 
 def move_quorum(config: Config, cur: Sequence[str], forced: Test) -> int:
     """The number of votes that overlaps every move, read and write quorum of `cur`."""
-    return min(len(electors(cur, forced)), to_decide(config, len(cur)))
+    return min(len(electors(cur, forced)), move_quorum_size(config, len(cur)))
 
 
 def need(config: Config, cur: Sequence[str], forced: Test, me: str) -> int:
     """How many other replicas a transfer must sync with to overlap every write quorum."""
     others = [name for name in electors(cur, forced) if name != me]
     # A node that is already a replica counts as one of them.
-    return min(len(others), to_copy(config, len(cur)) - (me in cur))
+    return min(len(others), sync_quorum_size(config, len(cur)) - (me in cur))
 
 
 def movers(config: Config, cur: Sequence[str], forced: Test) -> int:

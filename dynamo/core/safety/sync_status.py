@@ -100,7 +100,9 @@ class SyncStatus:
         # and the partition could not get a replacement replica.
         others = [x for x in owners if x != self._me and not self._ballots.given_up(x)]
         found = [met[name] for name in others if name in met]
-        if sum(found) >= levels.to_copy(self._config, len(owners)) or len(found) == len(others):
+        if sum(found) >= levels.sync_quorum_size(self._config, len(owners)) or len(found) == len(
+            others
+        ):
             del self.open[partition], self._taught[partition]
             self._replica.identity.set_synced(partition, True)
             self.stats["arcs_synced"] += 1

@@ -35,7 +35,7 @@ WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 @bug("I18: a listing needs a read quorum", "I18", near=DIVERGED)
 def range_listed_by_one_replica(patcher: Patcher) -> None:
     """The coordinator lists only its own keys, and omits those whose writes it missed."""
-    patcher.set(ranges, "level", lambda requested, own, owners: 1)
+    patcher.set(ranges, "resolve_level", lambda requested, default, owners: 1)
 
 
 @bug("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)

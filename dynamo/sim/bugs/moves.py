@@ -57,7 +57,7 @@ def no_joint_quorum(patcher: Patcher) -> None:
 
     def aim(self: Put, routing: Routing, default_w: int) -> None:
         real(self, routing, default_w)
-        lists = self.quorum.lists
+        lists = self.quorum.replica_sets
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
         self.owners = self.register.readers
 

@@ -73,8 +73,8 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
         op.acked.append(node)
         if hint_target:
             op.fallbacks.append([node, hint_target])
-        if not hint_target or hint_target not in op.hint_targets:
-            op.hint_targets[hint_target or node] = node
+        if not hint_target or hint_target not in op.acked_by:
+            op.acked_by[hint_target or node] = node
 
     patcher.set(Put, "count", count)
 
@@ -85,7 +85,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
     real = Fanout.progress
 
     def progress(self: Fanout, op: Put) -> None:
-        op.quorum = WriteQuorum((names, min(w, 1), pw) for names, w, pw in op.quorum.lists)
+        op.quorum = WriteQuorum((names, min(w, 1), pw) for names, w, pw in op.quorum.replica_sets)
         real(self, op)
 
     patcher.set(Fanout, "progress", progress)
@@ -103,7 +103,7 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
 
     def aim_for_anybody(self: Put, routing: Routing, default_w: int) -> None:
         aim(self, routing, default_w)
-        self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.lists)
+        self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
     patcher.set(Put, "count", count)
     patcher.set(Put, "aim", aim_for_anybody)

@@ -22,8 +22,8 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, FIRST_VER, STABLE, SWITCHED, Ownership
-from dynamo.core.quorum.levels import level
-from dynamo.core.quorum.write_quorum import of_write
+from dynamo.core.quorum.levels import resolve_level
+from dynamo.core.quorum.write_quorum import quorum_for_write
 from dynamo.core.safety import paxos
 
 pytestmark = pytest.mark.thorough
@@ -39,23 +39,23 @@ class Write:
     def __init__(self, model: Model, number: int, register: Ownership) -> None:
         self.model = model
         self.number = number
-        self.hint_targets: dict[str, str] = {}
+        self.acked_by: dict[str, str] = {}
         self.aim(register)
 
     def aim(self, register: Ownership) -> None:
         self.register = register
         lists = self.model.write_sets(register)
         self.owners = tuple(dict.fromkeys(name for names in lists for name in names))
-        self.quorum = of_write(self.model.config.w, lists, 0, 0)
-        self.hint_targets = {name: name for name in self.hint_targets if name in self.owners}
+        self.quorum = quorum_for_write(self.model.config.w, lists, 0, 0)
+        self.acked_by = {name: name for name in self.acked_by if name in self.owners}
 
     def take(self, name: str) -> bool:
         """Store the write on one replica. Return whether the quorum is met."""
         replica = self.model.replicas[name]
         replica.number = max(replica.number, self.number)
         if name in self.owners:
-            self.hint_targets[name] = name
-        return self.quorum.met(self.hint_targets)
+            self.acked_by[name] = name
+        return self.quorum.is_met(self.acked_by)
 
 
 class Read:
@@ -73,7 +73,7 @@ class Read:
 
     def take(self, name: str) -> bool:
         self.found[name] = self.model.replicas[name].number
-        done = len(self.found) >= level(0, self.model.config.r, len(self.owners))
+        done = len(self.found) >= resolve_level(0, self.model.config.r, len(self.owners))
         if done and max(self.found.values()) < self.least:
             self.model.stale += 1
         return done
