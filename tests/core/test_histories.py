@@ -234,7 +234,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
 def answer_without_siblings(self, op) -> None:
     op.done = True
     context = self._visibility.sealed(op.key, op.clock)
-    self.replies.reply(op.client, m.PutOk(op.creq, context, [], op.acked[:], [], b""))
+    self.replies.reply(op.client, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
 
 
 def retried_put(away_ms: int = 0, **config) -> Hand:

@@ -59,7 +59,7 @@ class Dispatch:
         # A node that has left the ring reports that, whatever its ownership record says.
         if self._cluster.closed is None:
             partition = ring.partition_of(request.key, self._table.partitions)
-            if self._routing.stale(sender, req, partition, message.ver, message.phase):
+            if self._routing.reject_if_stale(sender, req, partition, message.ver, message.phase):
                 return
         self._begin((sender, req), request, sent_at_ms, forwarded=True)
 
@@ -71,8 +71,8 @@ class Dispatch:
         forwarded: bool,
         paced: bool = False,
     ) -> None:
-        most_ms = self._config.timeout_ms_max
-        deadline_ms = sent_at_ms + (request.timeout_ms if request.timeout_ms < most_ms else most_ms)
+        max_ms = self._config.timeout_ms_max
+        deadline_ms = sent_at_ms + (request.timeout_ms if request.timeout_ms < max_ms else max_ms)
         if deadline_ms <= self._turn.now_ms:
             self._stats["expired"] += 1  # the client has given up
             return
@@ -89,7 +89,7 @@ class Dispatch:
                 self._pacer.submit(client, request, deadline_ms, start)
                 return
             if self._cluster.properties:  # of any bucket
-                request = self._as_of_bucket(request)
+                request = self._with_bucket_defaults(request)
             if isinstance(request, m.Put):
                 if request.ttl_ms and (why := self._releases.forbid_end(request)):
                     raise Refused(INVALID, why)
@@ -145,13 +145,13 @@ class Dispatch:
                 KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
-    def _as_of_bucket(self, request: m.Put | m.Get) -> m.Put | m.Get:
+    def _with_bucket_defaults(self, request: m.Put | m.Get) -> m.Put | m.Get:
         """Return the request, with its bucket's properties as the defaults."""
-        held = properties_of(self._cluster.properties, request.key)
-        if held is NO_PROPERTIES:
+        properties = properties_of(self._cluster.properties, request.key)
+        if properties is NO_PROPERTIES:
             return request
-        why = mismatch(held, request)
+        why = mismatch(properties, request)
         if why:
             raise Refused(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
-        return completed(held, request, len(self._table.registers[partition].cur))
+        return completed(properties, request, len(self._table.registers[partition].cur))

@@ -54,19 +54,19 @@ class EpochCheck:
         partition = message.arc
         # A node that does not know the partition yet rejects with an empty record.
         theirs = (
-            self.learn(partition, message.register) if message.ver else self._unknown(partition)
+            self.adopt(partition, message.register) if message.ver else self._unknown(partition)
         )
-        held = self._table.registers[partition]
-        if theirs[:3] < held[:3]:
+        ours = self._table.registers[partition]
+        if theirs[:3] < ours[:3]:
             self.stats["registers_taught"] += 1
             # Sent before the commit, like the retry below, which would otherwise overtake it.
-            self._replies.ahead.append((sender, m.Register(0, partition, *held.fields)))
+            self._replies.ahead.append((sender, m.Register(0, partition, *ours.fields)))
         op = self._operations.pending.get(message.req)
         if op is None or op.partition != partition or sender not in op.waiting:
             return
         op.refusals += 1
         if op.refusals <= REFUSALS_MAX:
-            op.again(sender)
+            op.on_stale_epoch(sender)
         else:
             self.stats["refusals_ignored"] += 1  # F3
 
@@ -75,7 +75,7 @@ class EpochCheck:
             raise Malformed("REFUSED names an unknown partition")
         return UNKNOWN
 
-    def learn(self, partition: int, fields: Iterable[Any]) -> Ownership:
+    def adopt(self, partition: int, fields: Iterable[Any]) -> Ownership:
         """Parse and return a peer's ownership record, adopting it if it is newer.
 
         Raises `Malformed` if it is invalid or its round is too far ahead (G3).

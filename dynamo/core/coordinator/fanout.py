@@ -104,7 +104,7 @@ class Fanout:
                 continue
             op.uncovered[name] = None
             if name in distant:
-                op.expected_ms[name] = self._due_ms(op, name)
+                op.retry_at_ms[name] = self._due_ms(op, name)
             if not doubts or self._detector.usable(name):
                 op.waiting[name] = ""
                 op.used[name] = None
@@ -139,7 +139,7 @@ class Fanout:
         """
         op.waiting[name] = hint_target
         op.used[name] = None
-        op.expected_ms[hint_target or name] = self._due_ms(op, name)
+        op.retry_at_ms[hint_target or name] = self._due_ms(op, name)
         self.replies.ahead.append((name, self._message(op, hint_target, spare)))
 
     def _message(self, op: Put, hint_target: str, spare: bool = False) -> m.Replicate:
@@ -212,7 +212,7 @@ class Fanout:
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
-        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.acked_by:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
             self._replica.merge(op.partition, op.skey, op.obj, op.superseded)
@@ -223,24 +223,24 @@ class Fanout:
 
     # --- silence and refusals -------------------------------------------------------------------
 
-    def silent(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: Put, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
         self.cover_spared(op)
         overdue = [
             hint_target
             for hint_target in op.uncovered
-            if op.expected_ms.get(hint_target, 0) <= now_ms
+            if op.retry_at_ms.get(hint_target, 0) <= now_ms
         ]
         if overdue or not op.uncovered:
             self._stats["owners_silent"] += 1
-            op.expected_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
+            op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
             self.cover(op, overdue)
         return min(
-            [op.expected_ms.get(hint_target, 0) for hint_target in op.uncovered],
+            [op.retry_at_ms.get(hint_target, 0) for hint_target in op.uncovered],
             default=op.deadline_ms,
         )
 
-    def again(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: Put, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         if op.register is not self._table.registers[op.partition]:
             self.retarget(op)
@@ -273,7 +273,7 @@ class Fanout:
             self.copy.hints.leave(hint_target)  # a fallback node runs no anti-entropy for it
             if not op.done:
                 op.spared[hint_target] = None
-                op.expected_ms.pop(hint_target, None)
+                op.retry_at_ms.pop(hint_target, None)
                 op.used.pop(sender, None)
             self._finish(op)
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
@@ -304,7 +304,7 @@ class Fanout:
         elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
             # Rows have since been lost here, and the receiver's state may include this update.
             self._operations.close(op)
-            op.expired()
+            op.on_deadline()
             return True
         # Use a new request number, so that acknowledgements of the first object do not count.
         self._operations.close(op)
@@ -323,7 +323,7 @@ class Fanout:
                 op.mode != BLIND,
             )
         except Refused:  # the key's type has changed on other replicas
-            op.expired()
+            op.on_deadline()
             return True
         op.step = self._turn.step
         op.acked.clear()
@@ -334,7 +334,7 @@ class Fanout:
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
-        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         self.spread(op)
         self.progress(op)
         return True
@@ -359,7 +359,7 @@ class Fanout:
             self._operations.close(op)
             self.replies.fail(
                 op.client,
-                op.creq,
+                op.client_req,
                 UNAVAILABLE if not op.minted else TIMED_OUT,
                 "no other node can store the write",
                 op.quorum.w,
@@ -382,7 +382,7 @@ class Fanout:
         self.replies.reply(
             op.client,
             m.PutOk(
-                op.creq,
+                op.client_req,
                 self._visibility.sealed(op.key, op.clock),
                 values,
                 acked,

@@ -109,7 +109,7 @@ class Forward(Operation):
     def _is_up(self, name: str) -> bool:
         return self._detector.state(name) is UP
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
         if now_ms < self._patient_ms:
             return self._patient_ms
@@ -128,17 +128,17 @@ class Forward(Operation):
             if self.waiting:
                 self._stats["forwarded_again"] += 1
             self.waiting[owner] = ""
-            most_ms = self._config.replica_timeout_ms
+            max_ms = self._config.replica_timeout_ms
             if not self.is_put:
                 # The replica may need a hedged read if another one is unresponsive.
-                most_ms += 2 * self._config.hedge_ms_max
-            wait_ms = self._operations.turn_ms(self, most_ms, len(self._left))
+                max_ms += 2 * self._config.hedge_ms_max
+            wait_ms = self._operations.wait_per_node_ms(self, max_ms, len(self._left))
             # The replica makes a round trip of its own, estimated from this node's links.
             round_trip_ms = self._detector.round_trip_ms
             both_ms = round_trip_ms([owner]) + round_trip_ms(self.owners)
             due_ms = self.due_ms(now_ms, wait_ms, both_ms if self._is_up(owner) else 0)
             if not self.open:
-                self._operations.enter(self, due_ms)
+                self._operations.add(self, due_ms)
             self._replies.ahead.append(
                 (owner, m.Forward(self.req, pack(request), *self.register.epoch))
             )
@@ -149,7 +149,7 @@ class Forward(Operation):
         self._fall_back(attempt)
         return self.deadline_ms
 
-    def again(self, peer: str) -> None:
+    def on_stale_epoch(self, peer: str) -> None:
         """Retry with the current replicas, starting with `peer` if it is one."""
         self.heard(peer)
         register = self._table.registers[self.partition]
@@ -180,13 +180,13 @@ class Forward(Operation):
             self._heard.clear()
         now_ms = self._turn.now_ms
         self._patient_ms = 0
-        self.silent(now_ms)
+        self.on_timeout(now_ms)
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         if not self.done:
             self._replies.fail(
                 self.client,
-                self.creq,
+                self.client_req,
                 TIMED_OUT,
                 "no replica responded to the forwarded request",
                 1,
@@ -232,14 +232,14 @@ class Forwarding:
             register,
             fallback,
         )
-        op.silent(self._turn.now_ms)
+        op.on_timeout(self._turn.now_ms)
 
     def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Forward) or sender not in op.waiting:
             return
         response = unpack(message.answer, TO_CLIENT)
-        if response.req != op.creq:
+        if response.req != op.client_req:
             raise Malformed("forwarded response has the wrong request number")
         op.heard(sender)
         if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
@@ -255,7 +255,7 @@ class Forwarding:
         if op.maybe and isinstance(response, (m.Failed, m.Conflict)):
             # The last replica's rejection says nothing about the earlier one (I2).
             response = m.Failed(
-                op.creq, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
+                op.client_req, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
             )
         op.done = True
         self._replies.reply(op.client, response)

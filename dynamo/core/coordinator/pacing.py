@@ -54,11 +54,11 @@ class Queued(Operation):
         self.start = start
         self.cost = cost
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         self.pacer.advance()
         return now_ms + 1
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         self.pacer.reject(self)
 
 
@@ -136,7 +136,9 @@ class Pacer:
     def reject(self, op: Queued) -> None:
         """Drop a waiting write and tell its client."""
         self._dequeue(op)
-        self._fail(op.client, op.creq, "has too many updates to large CRDTs queued: batch them")
+        self._fail(
+            op.client, op.client_req, "has too many updates to large CRDTs queued: batch them"
+        )
 
     def _fail(self, client: Client, req: int, text: str) -> None:
         self._stats["overloaded"] += 1
@@ -171,7 +173,7 @@ class Pacer:
         if full:
             self.reject(op)
         else:
-            self._operations.enter(op, self._turn.now_ms + 1)
+            self._operations.add(op, self._turn.now_ms + 1)
 
     def _dequeue(self, op: Queued) -> None:
         del self._queue[op]

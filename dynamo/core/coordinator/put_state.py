@@ -19,10 +19,10 @@ class Stage(Protocol):
 
     replies: Replies
 
-    def silent(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: Put, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
 
-    def again(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: Put, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
@@ -75,7 +75,7 @@ class Put(Operation):
     def __init__(
         self,
         client: Client,
-        creq: int,
+        client_req: int,
         key: bytes,
         skey: bytes,
         register: Ownership,
@@ -85,7 +85,7 @@ class Put(Operation):
         size: int,
     ) -> None:
         Operation.__init__(
-            self, client, creq, key, skey, register, owners, deadline_ms, flags, size
+            self, client, client_req, key, skey, register, owners, deadline_ms, flags, size
         )
         # Builds the value when its dot is assigned: a CRDT update, or a last-write-wins put.
         self.update: dvv.Mintable | None = None
@@ -138,25 +138,25 @@ class Put(Operation):
         quorum = self.quorum
         return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.is_met(self.acked_by))
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
-        return self.stage.silent(self, now_ms)
+        return self.stage.on_timeout(self, now_ms)
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle a node's response to REPLICATE."""
         self.stage.on_replicate_ok(self, sender, message)
 
-    def again(self, peer: str) -> None:
+    def on_stale_epoch(self, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
-        self.stage.again(self, peer)
+        self.stage.on_stale_epoch(self, peer)
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         """Report a timeout. The write may have been stored and may still replicate."""
         if not self.done:
             self.done = True
             self.stage.replies.fail(
                 self.client,
-                self.creq,
+                self.client_req,
                 TIMED_OUT,
                 "too few acknowledgements by the deadline",
                 self.quorum.w,

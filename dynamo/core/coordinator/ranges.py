@@ -48,16 +48,16 @@ class Listing(Operation):
     r: int
     ranges: Ranges
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         missing = [name for name in self.owners if name not in self.acked]
-        self.ranges.retry(self, [x for x in missing if self.expected_ms.get(x, 0) <= now_ms])
+        self.ranges.retry(self, [x for x in missing if self.retry_at_ms.get(x, 0) <= now_ms])
         self.patience_ms *= 2
         return now_ms + self.patience_ms
 
-    def again(self, peer: str) -> None:
+    def on_stale_epoch(self, peer: str) -> None:
         self.ranges.retry(self, [peer])
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         text = "too few synced replicas listed the group"
         self.ranges.fail(self, Refused(m.TIMED_OUT, text, self.r, len(self.acked)))
 
@@ -93,7 +93,7 @@ class Ranges:
             self._dispatch.check_load()
             self._dispatch.check_groups()
             if not register.ver:
-                raise self._routing.unheard()
+                raise self._routing.unknown_ownership()
             check_levels(register, r=request.r)
         except Refused as refusal:
             self._cluster.stats["refused"] += 1
@@ -108,15 +108,15 @@ class Ranges:
         op.owners = op.register.readers
         wanted = op.request.r or properties_of(self._cluster.properties, op.key).r
         op.r = resolve_level(wanted, self._config.r, len(op.owners))
-        op.acked, op.pages, op.waiting, op.expected_ms = [], [], {}, {}
+        op.acked, op.pages, op.waiting, op.retry_at_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
         reachable += self._routing.detector.in_order(self._table.others(op.partition, self._me))
         if len(reachable) < op.r:
             self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
             return
         op.left = reachable[op.r :]
-        op.patience_ms = max(2, self._operations.turn_ms(op, self._config.hedge_ms_max, 1))
-        self._operations.enter(op, self._cluster.turn.now_ms + op.patience_ms)
+        op.patience_ms = max(2, self._operations.wait_per_node_ms(op, self._config.hedge_ms_max, 1))
+        self._operations.add(op, self._cluster.turn.now_ms + op.patience_ms)
         for name in reachable[: op.r]:
             self._ask(op, name)
 
@@ -136,7 +136,7 @@ class Ranges:
             self._count(op, name, self._page(op.skey, op.request.span))
             return
         round_trip_ms = self._routing.detector.round_trip_ms([name])
-        op.expected_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
+        op.retry_at_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
         message = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.request.span)
         self._replies.ahead.append((name, message))
@@ -157,7 +157,7 @@ class Ranges:
         if not _is_valid(request):
             raise m.Malformed("LIST_RANGE needs a group and a limit of 1 or more")
         head = ring.storage_key(request.key, self._table.partitions)
-        if not self._routing.stale(
+        if not self._routing.reject_if_stale(
             sender, request.req, partition_of_storage_key(head), request.ver, request.phase
         ):
             page = self._page(head, request.span)
@@ -183,14 +183,14 @@ class Ranges:
         if len(op.acked) >= op.r:
             self._operations.close(op)
             keys, upto, largest = group_pages.merged(op.pages, op.request.span)
-            self._replies.reply(op.client, m.RangeIs(op.creq, keys, upto, largest))
+            self._replies.reply(op.client, m.RangeIs(op.client_req, keys, upto, largest))
 
     def fail(self, op: Listing, why: Refused) -> None:
         """End a listing with an error."""
         self._operations.close(op)
         self._replies.fail(
             op.client,
-            op.creq,
+            op.client_req,
             why.code,
             why.text,
             why.required,

@@ -112,18 +112,18 @@ class Get(Operation):
         for name in names:
             self.waiting[name] = ""
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
         return self.reads.hedge(self, now_ms)
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         if self.repairing:
             self.reads.respond(self)
         elif not self.done:
             self.done = True
             self.reads.replies.fail(
                 self.client,
-                self.creq,
+                self.client_req,
                 TIMED_OUT,
                 "too few responses by the deadline",
                 self.r,
@@ -133,8 +133,8 @@ class Get(Operation):
                 False,
             )
 
-    def again(self, peer: str) -> None:
-        self.reads.again(self, peer)
+    def on_stale_epoch(self, peer: str) -> None:
+        self.reads.on_stale_epoch(self, peer)
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         self.reads.on_replicate_ok(self, sender, message)
@@ -168,7 +168,7 @@ class Reads:
         partition = partition_of_storage_key(skey)
         register = self._table.registers[partition]
         if not register.ver:
-            raise self._routing.unheard()
+            raise self._routing.unknown_ownership()
         if flags & DIRECT:
             if not forwarded and self._serving.serve_direct_read(client, request, skey):
                 return
@@ -177,7 +177,7 @@ class Reads:
         owners = self._table.owners(partition)
         op = Get(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
-        op.newest = self._visibility.keeps_newest(key)
+        op.last_write_wins = self._visibility.keeps_newest(key)
         if r or pr:
             check_levels(register, r=r, pr=pr)
         op.levels = (r, pr)
@@ -248,10 +248,10 @@ class Reads:
         op.done = True
         self._operations.close(op)
         self.replies.fail(
-            op.client, op.creq, refusal.code, str(refusal), op.r, len(op.acked), op.acked
+            op.client, op.client_req, refusal.code, str(refusal), op.r, len(op.acked), op.acked
         )
 
-    def again(self, op: Get, peer: str) -> None:
+    def on_stale_epoch(self, op: Get, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         moved = op.register is not self._table.registers[op.partition]
         if op.repairing:
@@ -310,13 +310,13 @@ class Reads:
         if op.pr:
             op.left.sort(key=lambda name: name not in op.owners)
         targets, op.left = op.left[:missing], op.left[missing:]
-        self._operations.enter(op, self._turn.now_ms + self._hedge_ms(op))
+        self._operations.add(op, self._turn.now_ms + self._hedge_ms(op))
         for name in targets:
             self.ask(op, name)
 
     def _hedge_ms(self, op: Get) -> int:
         slow_ms = min(int(self._p99_ms), self._config.hedge_ms_max)
-        return max(2, self._operations.turn_ms(op, slow_ms, len(op.left)))
+        return max(2, self._operations.wait_per_node_ms(op, slow_ms, len(op.left)))
 
     def ask(self, op: Get, name: str) -> None:
         """Request a node's object if its checksum differs from the local one."""
@@ -478,7 +478,7 @@ class Reads:
                 self._stats["repairs_awaited"] += 1
                 op.repairing = True
                 self._await_repair(op, stale)
-                self._operations.wake(op, op.repair_due_ms)
+                self._operations.schedule(op, op.repair_due_ms)
                 return
             self.respond(op)
         else:
@@ -564,7 +564,7 @@ class Reads:
             op.step = self._turn.step
             now = self._copy.obj(op.skey, op.owner)
             op.result = dvv.merge(op.result, dvv.decode(now))
-        shown = self._visibility.told(op.result, op.newest)
+        shown = self._visibility.told(op.result, op.last_write_wins)
         values = as_values(shown)
         responded = op.acked[:]
         if op.flags & EXPLAIN:
@@ -573,7 +573,7 @@ class Reads:
         self.replies.reply(
             op.client,
             m.GetOk(
-                op.creq,
+                op.client_req,
                 self._visibility.sealed(op.key, op.result),
                 values,
                 responded,

@@ -37,7 +37,7 @@ class Replies:
     def fail(
         self,
         client: Client,
-        creq: int,
+        client_req: int,
         code: int,
         text: str,
         required: int = 0,
@@ -51,7 +51,7 @@ class Replies:
         self.reply(
             client,
             m.Failed(
-                creq,
+                client_req,
                 code,
                 text,
                 required,

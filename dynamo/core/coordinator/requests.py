@@ -51,19 +51,19 @@ class Operation:
     __slots__ = (
         "acked",
         "client",
-        "creq",
+        "client_req",
         "deadline_ms",
         "done",
-        "expected_ms",
         "flags",
         "key",
-        "newest",
+        "last_write_wins",
         "open",
         "owners",
         "partition",
         "refusals",
         "register",
         "req",
+        "retry_at_ms",
         "size",
         "skey",
         "step",
@@ -73,7 +73,7 @@ class Operation:
     def __init__(
         self,
         client: Client,
-        creq: int,
+        client_req: int,
         key: bytes,
         skey: bytes,
         register: Ownership,
@@ -83,7 +83,7 @@ class Operation:
         size: int,
     ) -> None:
         self.client = client
-        self.creq = creq
+        self.client_req = client_req
         self.key = key
         self.skey = skey
         self.partition = partition_of_storage_key(skey)
@@ -96,11 +96,11 @@ class Operation:
         self.req = 0
         self.done = False  # the client has received a response
         self.open = False  # in the table
-        self.newest = False  # in a last-write-wins bucket
+        self.last_write_wins = False  # in a last-write-wins bucket
         self.step = 0  # the latest step whose writes the response depends on
         self.acked: list[str] = []
         self.waiting: dict[str, str] = {}
-        self.expected_ms: dict[str, int] = {}  # replica -> the earliest time to ask again for it
+        self.retry_at_ms: dict[str, int] = {}  # replica -> the earliest time to ask again for it
 
     def due_ms(self, sent_ms: int, timeout_ms: int, round_trip_ms: int) -> int:
         """Return when a request times out, allowing for the round trip and its variation.
@@ -110,18 +110,18 @@ class Operation:
         wait_ms = round_trip_ms + max(timeout_ms, round_trip_ms // 4)
         return sent_ms + max(timeout_ms, min(wait_ms, (self.deadline_ms - sent_ms) * 2 // 3))
 
-    def silent(self, now_ms: int) -> int:
+    def on_timeout(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
         raise AssertionError("subclasses must implement this method")
 
-    def expired(self) -> None:
+    def on_deadline(self) -> None:
         """Handle the deadline, responding to the client if necessary."""
         raise AssertionError("subclasses must implement this method")
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle a node's response to REPLICATE."""
 
-    def again(self, peer: str) -> None:
+    def on_stale_epoch(self, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
 
 
@@ -136,24 +136,24 @@ class Operations:
         self._due: dict[int, list[Operation]] = {}  # operations by wake-up time
         self._times: list[int] = []  # a heap of the keys of `_due`
 
-    def enter(self, op: Operation, due_ms: int) -> None:
-        """Put an operation into the table; `silent` is called at `due_ms` unless it ended."""
+    def add(self, op: Operation, due_ms: int) -> None:
+        """Put an operation into the table; `on_timeout` is called at `due_ms` unless it ended."""
         self._seq += 1
         op.req = self._seq
         op.open = True
         self.pending[op.req] = op
         self.bytes_held += op.size
-        self.wake(op, due_ms)
+        self.schedule(op, due_ms)
 
-    def wake(self, op: Operation, due_ms: int) -> None:
-        """Have `op.silent` called at `due_ms`, or `op.expired` if its deadline comes first."""
+    def schedule(self, op: Operation, due_ms: int) -> None:
+        """Call `op.on_timeout` at `due_ms`, or `op.on_deadline` if the deadline is earlier."""
         due_ms = due_ms if due_ms < op.deadline_ms else op.deadline_ms
-        same = self._due.get(due_ms)
-        if same is None:
+        due_ops = self._due.get(due_ms)
+        if due_ops is None:
             self._due[due_ms] = [op]
             heappush(self._times, due_ms)
         else:
-            same.append(op)
+            due_ops.append(op)
 
     def close(self, op: Operation) -> None:
         """Remove an operation. Later responses to it are ignored."""
@@ -170,21 +170,21 @@ class Operations:
                 if not op.open:
                     continue
                 if op.deadline_ms <= now_ms:
-                    op.expired()
+                    op.on_deadline()
                     self.close(op)
                 else:
-                    next_ms = op.silent(now_ms)
+                    next_ms = op.on_timeout(now_ms)
                     if op.open:
-                        self.wake(op, max(next_ms, now_ms + 1))
+                        self.schedule(op, max(next_ms, now_ms + 1))
 
     def next_due_ms(self) -> int | None:
         """The time of the next timer of an open operation."""
         times = self._times
         while times:
-            same = self._due[times[0]]
-            while same and not same[-1].open:
-                same.pop()
-            if same:
+            due_ops = self._due[times[0]]
+            while due_ops and not due_ops[-1].open:
+                due_ops.pop()
+            if due_ops:
                 return times[0]
             del self._due[heappop(times)]
         return None
@@ -193,13 +193,13 @@ class Operations:
         left_ms = op.deadline_ms - self._turn.now_ms
         return left_ms if left_ms > 0 else 1
 
-    def turn_ms(self, op: Operation, most_ms: int, left: int) -> int:
-        """How long to wait for one node when `left` more remain to be tried.
+    def wait_per_node_ms(self, op: Operation, max_ms: int, nodes_left: int) -> int:
+        """How long to wait for one node when `nodes_left` more remain to be tried.
 
         The remaining time is shared with them and one retry, because a node that can send but not
         receive still appears UP.
         """
-        return min(most_ms, self.remaining_ms(op) // (left + 2))
+        return min(max_ms, self.remaining_ms(op) // (nodes_left + 2))
 
 
 def check_levels(register: Ownership, **levels: int) -> None:

@@ -22,7 +22,7 @@ class Routing:
         self.table = context.component(Table)
         self.detector = context.component(FailureDetector)
 
-    def unheard(self) -> Refused:
+    def unknown_ownership(self) -> Refused:
         """The error for a partition whose ownership this node does not know yet."""
         return Refused(NOT_READY, f"{self.me} does not yet know this key's replicas")
 
@@ -31,7 +31,7 @@ class Routing:
         names = self.table.fallbacks(partition, self.detector.usable)
         return self.detector.in_order([name for name in names if name != self.me])
 
-    def stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
+    def reject_if_stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         """Whether a request's epoch differs. If so, send its sender the local ownership record."""
         register = self.table.registers[partition]
         if register.ver == ver and register.phase == phase:

@@ -67,7 +67,9 @@ class Serving:
         partition = partition_of_storage_key(skey)
         # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or hint_target)
-        if counts and self._routing.stale(sender, req, partition, message.ver, message.phase):
+        if counts and self._routing.reject_if_stale(
+            sender, req, partition, message.ver, message.phase
+        ):
             return
         for put_id in superseded:
             if type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES:
@@ -91,7 +93,7 @@ class Serving:
                 status = HINT_REFUSED
         elif self._me not in self._table.writers(partition):
             # The sender or this node has an outdated ownership record.
-            if counts or not self._routing.stale(
+            if counts or not self._routing.reject_if_stale(
                 sender, req, partition, message.ver, message.phase
             ):
                 self._stats["not_an_owner"] += 1
@@ -109,7 +111,9 @@ class Serving:
         """Return the local object and whether it counts toward R."""
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)
-        if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
+        if self._routing.reject_if_stale(
+            sender, message.req, partition, message.ver, message.phase
+        ):
             return
         record, counts = self.copy.for_reader(partition, skey)
         if record[:CHECKSUM_BYTES] == message.check:
@@ -122,7 +126,9 @@ class Serving:
         """Report whether a put id was applied here, and return the row."""
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)
-        if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
+        if self._routing.reject_if_stale(
+            sender, message.req, partition, message.ver, message.phase
+        ):
             return
         obj = self.copy.obj(skey, self._me in self._table.writers(partition))
         known = message.put_id in self._replica.superseded_ids or message.put_id in dvv.ids_of(

@@ -23,8 +23,8 @@ class Visibility:
 
     def keeps_newest(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""
-        held = self._cluster.properties
-        return properties_of(held, key).conflicts == NEWEST if held else False
+        properties = self._cluster.properties
+        return properties_of(properties, key).conflicts == NEWEST if properties else False
 
     def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
         """The values of a clock that are currently live."""

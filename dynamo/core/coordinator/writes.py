@@ -15,8 +15,8 @@ writes.
 An AUTO put over siblings that the client has not read is marked UNREAD. It replaces only the
 siblings that are also UNREAD, so any number of such puts adds just one value.
 
-In a last-write-wins bucket, every put replaces the stored values (see `newest`). With IF_SAME, it
-replaces only what its context covers.
+In a last-write-wins bucket, every put replaces the stored values (see `last_write_wins`). With
+IF_SAME, it replaces only what its context covers.
 
 A retry first asks R replicas whether they know its put id. D5 handles any duplicate dots that
 remain. Non-idempotent CRDT updates are instead deduplicated by a single node (see `updates`).
@@ -127,7 +127,7 @@ class Writes:
         skey = ring.storage_key(key, self._table.partitions)
         register = self._table.registers[partition_of_storage_key(skey)]
         if not register.ver:
-            raise self._routing.unheard()
+            raise self._routing.unknown_ownership()
         checked = self._doubt_if_late(request, deadline_ms)
         op = self._operation(client, checked, deadline_ms, skey, register)
         if (
@@ -155,8 +155,8 @@ class Writes:
 
     def _begun_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
-        most_ms = self._config.timeout_ms_max
-        return deadline_ms - (most_ms if request.attempt else min(request.timeout_ms, most_ms))
+        max_ms = self._config.timeout_ms_max
+        return deadline_ms - (max_ms if request.attempt else min(request.timeout_ms, max_ms))
 
     def _doubt_if_late(self, request: m.Put, deadline_ms: int) -> m.Put:
         """Treat a delayed first attempt as a retry, which looks up its put id before storing.
@@ -164,8 +164,8 @@ class Writes:
         The client may have retried elsewhere and made further writes since. One lookup avoids a
         second dot for a put that has been superseded (D5).
         """
-        most_ms = self._config.timeout_ms_max
-        timeout_ms = request.timeout_ms if request.timeout_ms < most_ms else most_ms
+        max_ms = self._config.timeout_ms_max
+        timeout_ms = request.timeout_ms if request.timeout_ms < max_ms else max_ms
         age_ms = timeout_ms - (deadline_ms - self._turn.now_ms)
         if request.attempt or age_ms < LATE_MS or age_ms < timeout_ms // LATE_SHARE:
             return request
@@ -218,7 +218,7 @@ class Writes:
         op = Put(client, request.req, key, skey, register, (), deadline_ms, flags, len(payload))
         op.stage = self
         op.mode = mode
-        op.newest = self._visibility.keeps_newest(key)
+        op.last_write_wins = self._visibility.keeps_newest(key)
         try:
             op.context = (
                 unseal(self._visibility.secret, key, request.context) if request.context else {}
@@ -235,10 +235,10 @@ class Writes:
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:
                 raise Refused(INVALID, "a CRDT update must use causal mode and cannot be a delete")
-            shown = partial(self._visibility.told, newest=op.newest)
+            shown = partial(self._visibility.told, newest=op.last_write_wins)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
             op.once = not op.update.repeatable
-        elif op.newest and flags & DELETE and request.stamp_ms > 0:
+        elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
             op.update = Backdated(op.context, request.stamp_ms)
         op.value = (
             request.put_id,
@@ -271,8 +271,8 @@ class Writes:
         A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
         a missing row would be taken for "no value" and an overwrite would become a sibling.
         """
-        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        if op.newest:
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
         repeated = attempt > 0 and not op.once
         if repeated or op.mode == AUTO:
@@ -287,7 +287,7 @@ class Writes:
     def _use_last_write_wins(op: Put, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
         is_backdated = isinstance(op.update, Backdated)
-        if op.newest and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
+        if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
     def _knows(self, op: Put) -> bool:
@@ -309,7 +309,7 @@ class Writes:
         op.waiting[name] = ""
         if round_trip_ms := self._detector.round_trip_ms([name]):
             timeout_ms = self._config.replica_timeout_ms
-            op.expected_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
+            op.retry_at_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
         lookup = m.AskId(
             op.req, left_ms, op.key, register.ver, register.phase, op.value[dvv.PUT_ID]
@@ -335,9 +335,9 @@ class Writes:
             op.waiting.clear()
             self._mint(op)
 
-    def silent(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: Put, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
-        due_ms = max([op.expected_ms.get(name, 0) for name in op.waiting], default=0)
+        due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
         if now_ms < due_ms:
             return due_ms
         self._stats["questions_unanswered"] += 1
@@ -346,7 +346,7 @@ class Writes:
         self._mint(op)
         return now_ms + self._config.replica_timeout_ms
 
-    def again(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: Put, peer: str) -> None:
         """Repeat the put id check after an epoch rejection, using the current replicas.
 
         Nothing is replicated yet, because an acknowledgement now would count for a later object.
@@ -360,7 +360,7 @@ class Writes:
         op.asking, op.purged = 0, []
         op.waiting.clear()
         op.aim(self._routing, self._config.w)
-        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         others = [name for name in op.register.readers if name != self._me]
         nodes = self._detector.in_order(others)
         if not op.is_owner:
@@ -449,7 +449,15 @@ class Writes:
         code, silent = (TIMED_OUT, list(op.owners)) if op.maybe else (refusal.code, [])
         required = refusal.required or op.quorum.w
         self.replies.fail(
-            op.client, op.creq, code, refusal.text, required, refusal.received, [], silent, op.maybe
+            op.client,
+            op.client_req,
+            code,
+            refusal.text,
+            required,
+            refusal.received,
+            [],
+            silent,
+            op.maybe,
         )
 
     def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
@@ -463,10 +471,10 @@ class Writes:
         if clock and not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
                 return op.context
-            refuse_plain(op.value, self._visibility.told(clock, op.newest))
+            refuse_plain(op.value, self._visibility.told(clock, op.last_write_wins))
         if op.mode == CAUSAL or not clock or self._is_applied(op, clock):
             return self._covered(op, clock)
-        if op.newest and not op.flags & IF_SAME:
+        if op.last_write_wins and not op.flags & IF_SAME:
             return op.context
         if op.mode == BLIND:
             shown = self._visibility.shown(clock)
@@ -483,11 +491,11 @@ class Writes:
             return self._covered(op, clock)
         self._stats["conflicts"] += 1
         op.done = True
-        shown = self._visibility.told(clock, op.newest)
+        shown = self._visibility.told(clock, op.last_write_wins)
         values, identical = as_values(shown), int(dvv.are_identical(shown))
         self.replies.reply(
             op.client,
-            m.Conflict(op.creq, self._visibility.sealed(op.key, clock), values, identical),
+            m.Conflict(op.client_req, self._visibility.sealed(op.key, clock), values, identical),
         )
         return None
 
@@ -502,7 +510,11 @@ class Writes:
         return covered
 
     def _set_expiry(self, op: Put, clock: dvv.Clock) -> None:
-        visible = self._visibility.told(clock, op.newest) if op.flags & (KEEP_TTL | UPDATE) else []
+        visible = (
+            self._visibility.told(clock, op.last_write_wins)
+            if op.flags & (KEEP_TTL | UPDATE)
+            else []
+        )
         default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
         op.value = with_expiry(op.value, op.flags, clock, op.context, visible, default_ms)
 
@@ -524,7 +536,7 @@ class Writes:
             self._refuse(op, refusal)
             return
         self._stats["stood_in"] += 1
-        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         # The put's absence here proves nothing: another fallback node may have stored it.
         if attempt > 0 and self._ask_all(op, others, False):
             return

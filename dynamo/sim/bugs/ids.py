@@ -18,7 +18,7 @@ bug = BugRegistry()
 @bug("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
 def forwarded_again_as_new(patcher: Patcher) -> None:
     """A put forwarded to a second replica is not marked as a retry."""
-    real = Forward.silent
+    real = Forward.on_timeout
 
     def silent(self: Forward, now_ms: int) -> int:
         tried, self._tried = self._tried, 0
@@ -27,7 +27,7 @@ def forwarded_again_as_new(patcher: Patcher) -> None:
         finally:
             self._tried += tried
 
-    patcher.set(Forward, "silent", silent)
+    patcher.set(Forward, "on_timeout", silent)
 
 
 @bug("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)

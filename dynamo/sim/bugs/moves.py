@@ -39,7 +39,7 @@ bug = BugRegistry("membership")
 )
 def no_fence(patcher: Patcher) -> None:
     """Requests are served without checking their ownership register version."""
-    patcher.set(Routing, "stale", lambda self, *request: False)
+    patcher.set(Routing, "reject_if_stale", lambda self, *request: False)
 
 
 @bug(

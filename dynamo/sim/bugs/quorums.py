@@ -239,7 +239,7 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
         shown = [value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in dead]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
         context = self._visibility.sealed(op.key, op.result)
-        self.replies.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
+        self.replies.reply(op.client, m.GetOk(op.client_req, context, values, op.acked[:]))
 
     patcher.set(Reads, "respond", answer)
 
@@ -280,10 +280,10 @@ def stand_in_forgets_the_forward(patcher: Patcher) -> None:
 )
 def minted_and_denied(patcher: Patcher) -> None:
     """A coordinator reports a timed-out put as not applied."""
-    real = Put.expired
+    real = Put.on_deadline
 
     def expired(self: Put) -> None:
         self.minted = self.maybe = False
         real(self)
 
-    patcher.set(Put, "expired", expired)
+    patcher.set(Put, "on_deadline", expired)

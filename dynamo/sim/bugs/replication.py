@@ -489,10 +489,10 @@ def operations_never_forgotten(patcher: Patcher) -> None:
 @bug("N2", "I16", twice=True, near=RACES)
 def numbered_by_address(patcher: Patcher) -> None:
     """Request numbers depend on memory addresses."""
-    real = Operations.enter
+    real = Operations.add
 
     def enter(self: Operations, op: Any, due_ms: int) -> None:
         self._seq += object.__hash__(op) % 7
         real(self, op, due_ms)
 
-    patcher.set(Operations, "enter", enter)
+    patcher.set(Operations, "add", enter)

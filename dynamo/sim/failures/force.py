@@ -289,7 +289,7 @@ def _few_records(real: int, roll: Roll) -> int:
 
 
 POINTS: dict[str, Point] = {
-    "silence comes early": Point(Operations, "enter", _silence_comes_early, 0.2),
+    "silence comes early": Point(Operations, "add", _silence_comes_early, 0.2),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
     "hint refused": Point(Hints, "_closed", _hint_refused, 0.5),
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
@@ -302,7 +302,7 @@ POINTS: dict[str, Point] = {
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
     "suspected": Point(FailureDetector, "heard", _suspected, 0.02),
     "arc doubted": Point(Replica, "begin_step", _partition_doubted, 0.005),
-    "register refused": Point(Routing, "stale", _register_refused, 0.05),
+    "register refused": Point(Routing, "reject_if_stale", _register_refused, 0.05),
     "delivery unacknowledged": Point(
         HintDelivery, "on_replicate_ok", _delivery_unacknowledged, 0.5
     ),

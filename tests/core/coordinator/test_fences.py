@@ -351,7 +351,7 @@ def test_coordinator_two_phases_behind_cannot_reach_a_quorum(monkeypatch):
     stale = hand.get(hand.a, r=2, flags=0, ms=400, timeout_ms=300)
     assert isinstance(stale, m.Failed), "a read also fails"
 
-    monkeypatch.setattr(Routing, "stale", lambda *_: False)
+    monkeypatch.setattr(Routing, "reject_if_stale", lambda *_: False)
     hand, answer = two_phases_behind()
     assert ok(answer), "without the fence, the put is acknowledged"
     hand.forget_row(hand.b)
@@ -471,7 +471,7 @@ def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     hand.ask_again = hand.nodes[hand.a].operations.pending
     (op,) = hand.ask_again.values()
     hand.nodes[hand.a].cluster.adopt(hand.partition(), hand.r1)
-    op.again(hand.c)
+    op.on_stale_epoch(hand.c)
     hand.flying += late
     hand.run(3)
     assert op.acked_by == {hand.a: hand.a, hand.b: hand.b}
@@ -494,7 +494,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     (op,) = hand.nodes[hand.d].operations.pending.values()
     assert op.acked == [hand.d]
     hand.nodes[hand.d].cluster.adopt(hand.partition(), hand.r1)
-    op.again(next(iter(op.waiting)))
+    op.on_stale_epoch(next(iter(op.waiting)))
     assert op.acked_by == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
     op.count(hand.c, "")
