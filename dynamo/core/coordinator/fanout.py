@@ -202,7 +202,7 @@ class Fanout:
         """
         self._stats["puts_retargeted"] += 1
         self._operations.close(op)
-        op.aim(self._routing, self._config.w)
+        op.target_replicas(self._routing, self._config.w)
         owners = op.owners
         op.acked_by = {owner: node for owner, node in op.acked_by.items() if owner in owners}
         op.fallbacks = [
@@ -301,14 +301,14 @@ class Fanout:
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
-        elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
+        elif op.at_most_once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
             # Rows have since been lost here, and the receiver's state may include this update.
             self._operations.close(op)
             op.on_deadline()
             return True
         # Use a new request number, so that acknowledgements of the first object do not count.
         self._operations.close(op)
-        op.aim(self._routing, self._config.w)
+        op.target_replicas(self._routing, self._config.w)
         replica.ids.revive(op.value[dvv.PUT_ID])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECKSUM_BYTES:]))
         try:

@@ -38,23 +38,23 @@ class Forward(Operation):
     """A request that this node has forwarded to a replica."""
 
     __slots__ = (
+        "_at_most_once",
         "_config",
         "_detector",
-        "_fall_back",
-        "_heard",
-        "_left",
+        "_fallback",
         "_me",
-        "_once",
         "_operations",
-        "_patient_ms",
         "_replies",
         "_request",
+        "_responded",
         "_stats",
         "_table",
         "_tried",
         "_turn",
+        "_untried",
+        "_wait_until_ms",
         "is_put",
-        "maybe",
+        "maybe_applied",
     )
 
     def __init__(
@@ -84,16 +84,16 @@ class Forward(Operation):
         self._table = routing.table
         self._request = request
         self._tried = 0
-        self._heard: dict[str, None] = {}  # nodes that responded to this request number
-        self._patient_ms = 0  # wait for the latest replica until then, whatever timer fires
-        self._fall_back = fallback
+        self._responded: dict[str, None] = {}  # nodes that responded to this request number
+        self._wait_until_ms = 0  # wait for the latest replica until then, whatever timer fires
+        self._fallback = fallback
         self.is_put = isinstance(request, m.Put)
-        self.maybe = False  # a replica that failed or timed out may have stored the put
+        self.maybe_applied = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
-        self._once = isinstance(request, m.Put) and bool(request.flags & UPDATE)
-        self._aim()
+        self._at_most_once = isinstance(request, m.Put) and bool(request.flags & UPDATE)
+        self._target_replicas()
 
-    def _aim(self) -> None:
+    def _target_replicas(self) -> None:
         # Replicas that serve reads come first. A put can also go to one that only receives writes.
         register = self.register
         self.owners = register.readers
@@ -104,27 +104,27 @@ class Forward(Operation):
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])
         up = sum(map(self._is_up, ordered))
-        self._left = [name for name in ordered[: up + 1] if name not in self.waiting]
+        self._untried = [name for name in ordered[: up + 1] if name not in self.waiting]
 
     def _is_up(self, name: str) -> bool:
         return self._detector.state(name) is UP
 
     def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
-        if now_ms < self._patient_ms:
-            return self._patient_ms
-        if self._once and self.waiting:
+        if now_ms < self._wait_until_ms:
+            return self._wait_until_ms
+        if self._at_most_once and self.waiting:
             return self.deadline_ms
         request = replace(self._request, timeout_ms=self._operations.remaining_ms(self))
         attempt = 0
         if isinstance(request, m.Put):
             attempt = request.attempt
-            if not self._once:  # a retry looks up its put id before it is stored
+            if not self._at_most_once:  # a retry looks up its put id before it is stored
                 attempt += self._tried
                 request = replace(request, attempt=attempt)
         self._tried += 1
-        if self._left:
-            owner = self._left.pop(0)
+        if self._untried:
+            owner = self._untried.pop(0)
             if self.waiting:
                 self._stats["forwarded_again"] += 1
             self.waiting[owner] = ""
@@ -132,7 +132,7 @@ class Forward(Operation):
             if not self.is_put:
                 # The replica may need a hedged read if another one is unresponsive.
                 max_ms += 2 * self._config.hedge_ms_max
-            wait_ms = self._operations.wait_per_node_ms(self, max_ms, len(self._left))
+            wait_ms = self._operations.wait_per_node_ms(self, max_ms, len(self._untried))
             # The replica makes a round trip of its own, estimated from this node's links.
             round_trip_ms = self._detector.round_trip_ms
             both_ms = round_trip_ms([owner]) + round_trip_ms(self.owners)
@@ -142,44 +142,44 @@ class Forward(Operation):
             self._replies.ahead.append(
                 (owner, m.Forward(self.req, pack(request), *self.register.epoch))
             )
-            self._patient_ms = due_ms
+            self._wait_until_ms = due_ms
             return due_ms
         self.done = True
         self._operations.close(self)
-        self._fall_back(attempt)
+        self._fallback(attempt)
         return self.deadline_ms
 
     def on_stale_epoch(self, peer: str) -> None:
         """Retry with the current replicas, starting with `peer` if it is one."""
-        self.heard(peer)
+        self.record_response(peer)
         register = self._table.registers[self.partition]
         if register is not self.register:
             self.register = register
             self._stats["forwards_retargeted"] += 1
-            self._aim()
+            self._target_replicas()
         if peer in self.owners:
-            self._left = [peer, *(name for name in self._left if name != peer)]
-        self.next_one()
+            self._untried = [peer, *(name for name in self._untried if name != peer)]
+        self.try_next()
 
-    def heard(self, peer: str) -> None:
+    def record_response(self, peer: str) -> None:
         """Record a replica's response or rejection.
 
         A repeated response may be a late duplicate while the replica is processing a retry, so the
         put's outcome becomes unknown (I2).
         """
         del self.waiting[peer]
-        self.maybe = self.maybe or (self.is_put and peer in self._heard)
-        self._heard[peer] = None
+        self.maybe_applied = self.maybe_applied or (self.is_put and peer in self._responded)
+        self._responded[peer] = None
 
-    def next_one(self) -> None:
+    def try_next(self) -> None:
         """Try the next replica immediately after a rejection."""
         if not self.waiting:
             # Use a new request number, so that a duplicate response is not matched to the new
             # request. A request arrives at most once, so a node that rejects it has done nothing.
             self._operations.close(self)
-            self._heard.clear()
+            self._responded.clear()
         now_ms = self._turn.now_ms
-        self._patient_ms = 0
+        self._wait_until_ms = 0
         self.on_timeout(now_ms)
 
     def on_deadline(self) -> None:
@@ -208,7 +208,7 @@ class Forwarding:
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
 
-    def pass_on(
+    def forward(
         self,
         client: Client,
         request: m.Put | m.Get,
@@ -241,18 +241,20 @@ class Forwarding:
         response = unpack(message.answer, TO_CLIENT)
         if response.req != op.client_req:
             raise Malformed("forwarded response has the wrong request number")
-        op.heard(sender)
+        op.record_response(sender)
         if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
             self._stats["forwarded_to_a_closed_node"] += 1
             if not op.waiting:
-                op.next_one()
+                op.try_next()
             return
         if op.waiting and op.is_put and isinstance(response, (m.Failed, m.Conflict)):
             # The rejection applies only to its sender. An earlier replica that has not responded
             # may have applied the put, so wait for that one.
-            op.maybe = op.maybe or (isinstance(response, m.Failed) and bool(response.maybe_applied))
+            op.maybe_applied = op.maybe_applied or (
+                isinstance(response, m.Failed) and bool(response.maybe_applied)
+            )
             return
-        if op.maybe and isinstance(response, (m.Failed, m.Conflict)):
+        if op.maybe_applied and isinstance(response, (m.Failed, m.Conflict)):
             # The last replica's rejection says nothing about the earlier one (I2).
             response = m.Failed(
                 op.client_req, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0

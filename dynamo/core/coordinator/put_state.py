@@ -43,17 +43,17 @@ class Put(Operation):
         "acked_by",
         "actor",
         "asking",
+        "at_most_once",
         "clock",
         "context",
         "fallbacks",
         "is_owner",
         "levels",
-        "maybe",
+        "maybe_applied",
         "minted",
         "mode",
         "n",
         "obj",
-        "once",
         "purged",
         "quorum",
         "spared",
@@ -96,8 +96,8 @@ class Put(Operation):
         self.superseded: list[bytes] = []
         self.is_owner = False  # otherwise this node stores the value as a hint
         self.minted = False
-        self.once = False  # only the node with the first attempt can handle a retry (T4)
-        self.maybe = False  # another node may have applied an earlier attempt
+        self.at_most_once = False  # only the node with the first attempt can handle a retry (T4)
+        self.maybe_applied = False  # another node may have applied an earlier attempt
         self.asking = 0  # responses to the put id lookup that are still needed
         # The actors to remove from the context after that lookup; None until they are determined.
         self.purged: list[bytes] | None = None
@@ -107,7 +107,7 @@ class Put(Operation):
         self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
         self.spared: dict[str, None] = {}  # replicas whose optional hint was rejected
 
-    def aim(self, routing: Routing, default_w: int) -> None:
+    def target_replicas(self, routing: Routing, default_w: int) -> None:
         """Target the partition's current replicas and cap W and PW at their number."""
         register = self.register = routing.table.registers[self.partition]
         self.owners = routing.table.writers(self.partition)
@@ -163,5 +163,5 @@ class Put(Operation):
                 len(self.acked),
                 self.acked,
                 list(self.waiting),
-                self.minted or self.maybe,
+                self.minted or self.maybe_applied,
             )

@@ -39,10 +39,10 @@ from dynamo.core.rows.replica import Replica
 class Listing(Operation):
     """One RANGE request in flight. `acked` has the replicas whose pages count toward R."""
 
-    __slots__ = ("left", "pages", "patience_ms", "r", "ranges", "request")
+    __slots__ = ("pages", "patience_ms", "r", "ranges", "request", "untried")
 
     request: m.Range
-    left: list[str]  # replicas that have not been asked yet
+    untried: list[str]  # replicas that have not been asked yet
     pages: list[Page]
     patience_ms: int
     r: int
@@ -114,7 +114,7 @@ class Ranges:
         if len(reachable) < op.r:
             self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
             return
-        op.left = reachable[op.r :]
+        op.untried = reachable[op.r :]
         op.patience_ms = max(2, self._operations.wait_per_node_ms(op, self._config.hedge_ms_max, 1))
         self._operations.add(op, self._cluster.turn.now_ms + op.patience_ms)
         for name in reachable[: op.r]:
@@ -125,7 +125,7 @@ class Ranges:
         if op.register is not self._table.registers[op.partition]:
             self._start(op)
             return
-        op.left = [name for name in op.left if name not in names]
+        op.untried = [name for name in op.untried if name not in names]
         for name in names:
             if op.open:
                 self._ask(op, name)
@@ -174,8 +174,8 @@ class Ranges:
 
     def _count(self, op: Listing, name: str, page: Page | None) -> None:
         if page is None:
-            if op.left:
-                self._ask(op, op.left.pop(0))
+            if op.untried:
+                self._ask(op, op.untried.pop(0))
             return
         del op.waiting[name]
         op.acked.append(name)

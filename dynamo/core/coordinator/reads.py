@@ -71,7 +71,6 @@ class Get(Operation):
         "asked_ms",
         "checksum",
         "hedged",
-        "left",
         "levels",
         "local",
         "owner",
@@ -84,6 +83,7 @@ class Get(Operation):
         "responses",
         "result",
         "started_ms",
+        "untried",
     )
 
     reads: Reads
@@ -97,7 +97,7 @@ class Get(Operation):
         self.local = b""  # the local object
         self.checksum = b""  # its checksum, or b"" if there is none
         self.responses: dict[str, bytes] = {}
-        self.left: list[str] = []  # the nodes to ask next, best first
+        self.untried: list[str] = []  # the nodes to ask next, best first
         self.hedged = False
         self.patience_ms = 1  # how long to wait before asking all nodes again
         self.repairing = False  # the response waits for read repair
@@ -183,15 +183,15 @@ class Reads:
         op.levels = (r, pr)
         if flags & EXPLAIN:
             op.waiting = explanations.Explanation(self._me, self._turn)
-        self._aim(op)
+        self._target_replicas(op)
         if forwarded or self._me in owners:
             self._coordinate(op)
         else:
-            self._forwarding.pass_on(
+            self._forwarding.forward(
                 client, request, skey, deadline_ms, register, lambda attempt: self._ask_fallback(op)
             )
 
-    def _aim(self, op: Get) -> None:
+    def _target_replicas(self, op: Get) -> None:
         """Target the partition's current replicas and cap R and PR at their number."""
         op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
@@ -208,9 +208,9 @@ class Reads:
                 op.acked.append(self._me)
         else:
             self._look_at_hints(op)
-        op.left = self._detector.in_order(self._table.others(op.partition, self._me))[:]
+        op.untried = self._detector.in_order(self._table.others(op.partition, self._me))[:]
         if self._behind:
-            self._put_off(op.left)
+            self._put_off(op.untried)
         self._reach(op)
 
     def _put_off(self, names: list[str]) -> None:
@@ -231,15 +231,15 @@ class Reads:
 
     def _ask_fallback(self, op: Get) -> None:
         """Coordinate from hints as a fallback node, because no replica responded."""
-        self._aim(op)
+        self._target_replicas(op)
         try:
             if self._me in op.owners:  # it has just become a replica
                 self._coordinate(op)
                 return
             self._look_at_hints(op)
             # Replicas come last: they failed to coordinate, but may still return their rows.
-            op.left = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
-            op.left += self._detector.in_order(self._table.others(op.partition, self._me))
+            op.untried = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
+            op.untried += self._detector.in_order(self._table.others(op.partition, self._me))
             self._reach(op)
         except Refused as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
@@ -271,7 +271,7 @@ class Reads:
         """Restart the read with the replicas that now serve reads."""
         self._stats["gets_restarted"] += 1
         self._operations.close(op)
-        self._aim(op)
+        self._target_replicas(op)
         op.owner = True
         op.responses = {}
         op.acked = []
@@ -285,16 +285,16 @@ class Reads:
     def _reach(self, op: Get) -> None:
         """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
-        if op.flags & SLOPPY and len(op.acked) + len(op.left) < op.r:
-            op.left += [
-                name for name in self._routing.fallbacks(op.partition) if name not in op.left
+        if op.flags & SLOPPY and len(op.acked) + len(op.untried) < op.r:
+            op.untried += [
+                name for name in self._routing.fallbacks(op.partition) if name not in op.untried
             ]
         # An unsynced replica, including this node, will be synced soon.
         own = [self._me] if op.owner else op.acked
-        if len(own) + len(op.left) < op.r:
-            raise unavailable(f"r={op.r}", op.r, len(own) + len(op.left), own + op.left)
+        if len(own) + len(op.untried) < op.r:
+            raise unavailable(f"r={op.r}", op.r, len(own) + len(op.untried), own + op.untried)
         if op.pr:
-            up = [name for name in own + op.left if name in op.owners]
+            up = [name for name in own + op.untried if name in op.owners]
             if len(up) < op.pr:
                 raise unavailable(f"pr={op.pr}", op.pr, len(up), up)
         op.started_ms = self._turn.now_ms
@@ -308,15 +308,15 @@ class Reads:
             self._complete(op)
             return
         if op.pr:
-            op.left.sort(key=lambda name: name not in op.owners)
-        targets, op.left = op.left[:missing], op.left[missing:]
+            op.untried.sort(key=lambda name: name not in op.owners)
+        targets, op.untried = op.untried[:missing], op.untried[missing:]
         self._operations.add(op, self._turn.now_ms + self._hedge_ms(op))
         for name in targets:
             self.ask(op, name)
 
     def _hedge_ms(self, op: Get) -> int:
         slow_ms = min(int(self._p99_ms), self._config.hedge_ms_max)
-        return max(2, self._operations.wait_per_node_ms(op, slow_ms, len(op.left)))
+        return max(2, self._operations.wait_per_node_ms(op, slow_ms, len(op.untried)))
 
     def ask(self, op: Get, name: str) -> None:
         """Request a node's object if its checksum differs from the local one."""
@@ -341,17 +341,17 @@ class Reads:
             if now_ms < (due_ms := self._expected_ms(op)):
                 return due_ms
             self._operations.close(op)  # anti-entropy repairs replicas that did not respond
-        elif op.left:
+        elif op.untried:
             if not op.hedged:
                 op.hedged = True
                 self._stats["hedged"] += 1
             self._observe(now_ms - op.started_ms)
-            self.ask(op, op.left.pop(0))
+            self.ask(op, op.untried.pop(0))
         elif not self._look_again(op):
             if now_ms < (due_ms := self._expected_ms(op)):
                 return due_ms
             self._ask_beyond(op)
-        if op.left:
+        if op.untried:
             return now_ms + self._hedge_ms(op)
         op.patience_ms *= 2
         return now_ms + op.patience_ms // 2
@@ -371,11 +371,11 @@ class Reads:
         Any of them may know that a value is a duplicate of a superseded put (D5). Otherwise the
         client could see a false sibling of its own write.
         """
-        others = [name for name in op.left if name in op.owners]
+        others = [name for name in op.untried if name in op.owners]
         if not others or len(self._visibility.shown(op.result)) < 2:
             return False
         self._stats["repairs_of_others"] += 1
-        op.left = []
+        op.untried = []
         self._await_repair(op, self._repair(op, others))
         return True
 
@@ -401,11 +401,11 @@ class Reads:
             if name != self._me:
                 self.ask(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
-            op.left = [
+            op.untried = [
                 name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
-            if op.left:
-                self.ask(op, op.left.pop(0))
+            if op.untried:
+                self.ask(op, op.untried.pop(0))
 
     def _observe(self, took_ms: int) -> None:
         # A running p99: up by 0.99 steps when exceeded, down by 0.01 when not.
@@ -449,12 +449,12 @@ class Reads:
         is waited for. An early rejection leaves the client time to try a node on the other side of
         a network partition.
         """
-        if not op.left and op.flags & SLOPPY:
-            op.left = [
+        if not op.untried and op.flags & SLOPPY:
+            op.untried = [
                 name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
-        if op.left:
-            self.ask(op, op.left.pop(0))
+        if op.untried:
+            self.ask(op, op.untried.pop(0))
             return
         usable = self._detector.usable
         if sum(name == self._me or usable(name) for name in op.owners) >= max(op.r, op.pr):

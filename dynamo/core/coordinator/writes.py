@@ -131,11 +131,11 @@ class Writes:
         checked = self._doubt_if_late(request, deadline_ms)
         op = self._operation(client, checked, deadline_ms, skey, register)
         if (
-            op.once
+            op.at_most_once
             and checked.attempt
             and self._outcome_unknown(op, self._begun_ms(request, deadline_ms))
         ):
-            op.maybe = True
+            op.maybe_applied = True
             self._refuse(
                 op, Refused(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
@@ -146,12 +146,12 @@ class Writes:
         elif forwarded:
             raise unavailable("a forwarded put", 1, 0, list(op.owners))
         else:
-            if op.once:
+            if op.at_most_once:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.lose_ids(op.partition)
             fallback = partial(self._coordinate_as_fallback, op)
-            self._forwarding.pass_on(client, checked, skey, deadline_ms, register, fallback)
+            self._forwarding.forward(client, checked, skey, deadline_ms, register, fallback)
 
     def _begun_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -228,7 +228,7 @@ class Writes:
         if w or pw:
             check_levels(register, w=w, pw=pw)
         op.levels = (w, pw)
-        op.aim(self._routing, self._config.w)
+        op.target_replicas(self._routing, self._config.w)
         if flags & EXPLAIN:
             op.waiting = explanations.Explanation(self._me, self._turn)
         wall_ms = self._turn.wall_ms
@@ -237,7 +237,7 @@ class Writes:
                 raise Refused(INVALID, "a CRDT update must use causal mode and cannot be a delete")
             shown = partial(self._visibility.told, newest=op.last_write_wins)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
-            op.once = not op.update.repeatable
+            op.at_most_once = not op.update.repeatable
         elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
             op.update = Backdated(op.context, request.stamp_ms)
         op.value = (
@@ -274,7 +274,7 @@ class Writes:
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
-        repeated = attempt > 0 and not op.once
+        repeated = attempt > 0 and not op.at_most_once
         if repeated or op.mode == AUTO:
             known = self._knows(op)
             if repeated or not known:
@@ -359,7 +359,7 @@ class Writes:
         self._operations.close(op)
         op.asking, op.purged = 0, []
         op.waiting.clear()
-        op.aim(self._routing, self._config.w)
+        op.target_replicas(self._routing, self._config.w)
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         others = [name for name in op.register.readers if name != self._me]
         nodes = self._detector.in_order(others)
@@ -377,7 +377,7 @@ class Writes:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.register is not self._table.registers[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
-            op.aim(self._routing, self._config.w)
+            op.target_replicas(self._routing, self._config.w)
             op.purged = []
         try:
             self._store_here(op)
@@ -446,7 +446,7 @@ class Writes:
     def _refuse(self, op: Put, refusal: Refused) -> None:
         # After forwarding the put, this node cannot promise that nothing was done: the replica may
         # be slow rather than down.
-        code, silent = (TIMED_OUT, list(op.owners)) if op.maybe else (refusal.code, [])
+        code, silent = (TIMED_OUT, list(op.owners)) if op.maybe_applied else (refusal.code, [])
         required = refusal.required or op.quorum.w
         self.replies.fail(
             op.client,
@@ -457,7 +457,7 @@ class Writes:
             refusal.received,
             [],
             silent,
-            op.maybe,
+            op.maybe_applied,
         )
 
     def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
@@ -487,7 +487,7 @@ class Writes:
                 )
             return {}
         # If a replica may also have the put, CONFLICT would be wrong: store it as a sibling.
-        if op.maybe or dvv.is_covered(clock, op.context):
+        if op.maybe_applied or dvv.is_covered(clock, op.context):
             return self._covered(op, clock)
         self._stats["conflicts"] += 1
         op.done = True
@@ -522,9 +522,9 @@ class Writes:
 
     def _coordinate_as_fallback(self, op: Put, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
-        op.maybe = attempt > 0
+        op.maybe_applied = attempt > 0
         self._use_last_write_wins(op, attempt)
-        op.aim(self._routing, self._config.w)
+        op.target_replicas(self._routing, self._config.w)
         try:
             if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)

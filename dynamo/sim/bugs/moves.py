@@ -53,7 +53,7 @@ def no_fence(patcher: Patcher) -> None:
 )
 def no_joint_quorum(patcher: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
-    real = Put.aim
+    real = Put.target_replicas
 
     def aim(self: Put, routing: Routing, default_w: int) -> None:
         real(self, routing, default_w)
@@ -61,7 +61,7 @@ def no_joint_quorum(patcher: Patcher) -> None:
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
         self.owners = self.register.readers
 
-    patcher.set(Put, "aim", aim)
+    patcher.set(Put, "target_replicas", aim)
 
 
 # --- Phase changes --------------------------------------------------------------------------------

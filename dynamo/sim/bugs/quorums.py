@@ -94,7 +94,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
 @bug("C3", "I12", near=FALLS)
 def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
-    real, aim = Put.count, Put.aim
+    real, aim = Put.count, Put.target_replicas
 
     def count(self: Put, node: str, hint_target: str) -> None:
         flags, self.flags = self.flags, self.flags | m.SLOPPY
@@ -106,7 +106,7 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
     patcher.set(Put, "count", count)
-    patcher.set(Put, "aim", aim_for_anybody)
+    patcher.set(Put, "target_replicas", aim_for_anybody)
 
 
 @bug(
@@ -267,7 +267,7 @@ def stand_in_forgets_the_forward(patcher: Patcher) -> None:
     real = Writes._refuse
 
     def refuse(self: Writes, op: Put, refusal: Any) -> None:
-        op.maybe = False
+        op.maybe_applied = False
         real(self, op, refusal)
 
     patcher.set(Writes, "_refuse", refuse)
@@ -283,7 +283,7 @@ def minted_and_denied(patcher: Patcher) -> None:
     real = Put.on_deadline
 
     def expired(self: Put) -> None:
-        self.minted = self.maybe = False
+        self.minted = self.maybe_applied = False
         real(self)
 
     patcher.set(Put, "on_deadline", expired)
