@@ -144,18 +144,18 @@ class FakeStore:
         visible = self._live(key, clock, wall_ms)
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
         try:
-            made = self._maker(key, given, flags, payload, wall_ms)
+            builder = self._maker(key, given, flags, payload, wall_ms)
             kind = dvv.MERGES if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
             value = with_expiry(value, flags, clock, given, visible, default_ms)
             refuse_plain(value, visible)
-            if made is None:
+            if builder is None:
                 context = self._covered(mode, flags, clock, given, wall_ms)
             elif flags & m.IF_SAME and not dvv.is_covered(clock, given):
                 context = None
             else:
-                context = made.over(clock)
-                value = made.made(value, _ACTOR, context.get(_ACTOR, 0) + 1)
+                context = builder.prepare(clock)
+                value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
         except Refused as error:
             raise Refusal(error.code, error.text) from None
         if context is None:
@@ -197,7 +197,7 @@ class FakeStore:
 
     def _maker(
         self, key: bytes, given: dvv.Context, flags: int, payload: bytes, wall_ms: int
-    ) -> dvv.Mintable | None:
+    ) -> dvv.ValueBuilder | None:
         """Return the value builder for a CRDT update or a last-write-wins put, else None."""
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)

@@ -75,7 +75,7 @@ def one_actor(monkeypatch) -> None:
         clock, n = dvv.put(clock, context, actor, value)
         return clock, actor, n
 
-    monkeypatch.setattr(Replica, "mint", mint)
+    monkeypatch.setattr(Replica, "assign_dot", mint)
     monkeypatch.setattr(Replica, "retire_if_peer_ahead", lambda *args: None)
     monkeypatch.setattr(Replica, "seen", lambda *args: 0)
 

@@ -137,8 +137,8 @@ def update(data: bytes) -> bool:
     held = _held()
     try:
         found = Update(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
-        found.over(held[found.kind % len(held)])
-        found.made((bytes(16), dvv.MERGES, 0, 0, data), b"a" * 12, 99)
+        found.prepare(held[found.kind % len(held)])
+        found.build((bytes(16), dvv.MERGES, 0, 0, data), b"a" * 12, 99)
     except Refused:
         return False
     return True

@@ -360,13 +360,13 @@ class Fanout:
             self.replies.fail(
                 op.client,
                 op.client_req,
-                UNAVAILABLE if not op.minted else TIMED_OUT,
+                UNAVAILABLE if not op.has_dot else TIMED_OUT,
                 "no other node can store the write",
                 op.quorum.w,
                 len(op.acked),
                 op.acked,
                 [],
-                op.minted,
+                op.has_dot,
             )
 
     def _respond(self, op: Put) -> None:

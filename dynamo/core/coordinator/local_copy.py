@@ -58,18 +58,31 @@ class LocalCopy:
         else:
             self.hints.take(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
 
-    def mint(self, op: Put, record: bytes, clock: dvv.Clock) -> None:
+    def store_put(self, op: Put, record: bytes, clock: dvv.Clock) -> None:
         """Store the put under a new dot. On a replica, `record` is the current row."""
-        apart = op.mode != BLIND
+        separate_actor = op.mode != BLIND
         if op.is_owner:
-            minted = self._replica.put(
-                op.partition, op.skey, record, clock, op.context, op.value, op.update, apart
+            stored = self._replica.put(
+                op.partition,
+                op.skey,
+                record,
+                clock,
+                op.context,
+                op.value,
+                op.update,
+                separate_actor,
             )
         else:
-            minted = self.hints.mint(
-                op.skey, op.owners, op.context, op.value, self._turn.wall_ms, op.update, apart
+            stored = self.hints.store_put(
+                op.skey,
+                op.owners,
+                op.context,
+                op.value,
+                self._turn.wall_ms,
+                op.update,
+                separate_actor,
             )
-        op.clock, op.obj, op.actor, op.n, op.superseded = minted
+        op.clock, op.obj, op.actor, op.n, op.superseded = stored
 
     def keep_for(self, op: Put, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""

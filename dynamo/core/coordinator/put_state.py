@@ -47,10 +47,10 @@ class Put(Operation):
         "clock",
         "context",
         "fallbacks",
+        "has_dot",
         "is_owner",
         "levels",
         "maybe_applied",
-        "minted",
         "mode",
         "n",
         "obj",
@@ -88,14 +88,14 @@ class Put(Operation):
             self, client, client_req, key, skey, register, owners, deadline_ms, flags, size
         )
         # Builds the value when its dot is assigned: a CRDT update, or a last-write-wins put.
-        self.update: dvv.Mintable | None = None
+        self.update: dvv.ValueBuilder | None = None
         self.actor = b""
         self.n = 0
         self.clock: dvv.Clock = []
         self.obj = b""
         self.superseded: list[bytes] = []
         self.is_owner = False  # otherwise this node stores the value as a hint
-        self.minted = False
+        self.has_dot = False
         self.at_most_once = False  # only the node with the first attempt can handle a retry (T4)
         self.maybe_applied = False  # another node may have applied an earlier attempt
         self.asking = 0  # responses to the put id lookup that are still needed
@@ -163,5 +163,5 @@ class Put(Operation):
                 len(self.acked),
                 self.acked,
                 list(self.waiting),
-                self.minted or self.maybe_applied,
+                self.has_dot or self.maybe_applied,
             )

@@ -53,7 +53,15 @@ class Update:
     """One CRDT update, from validation to its new value. Raises `Refused` if it is invalid."""
 
     __slots__ = (
-        "_base", "_context", "_held", "_made", "_ops", "_shown", "kind", "repeatable", "size_max",
+        "_base",
+        "_context",
+        "_first_result",
+        "_inputs",
+        "_ops",
+        "_shown",
+        "kind",
+        "repeatable",
+        "size_max",
     )  # fmt: skip
 
     def __init__(
@@ -69,14 +77,14 @@ class Update:
             raise Refused(INVALID, f"not an update: {error}") from None
         if type(self.kind) is not int or self.kind not in NAMES:
             raise Refused(INVALID, "an update of an unknown type")
-        self._made = b""  # the payload of the first application
+        self._first_result = b""  # the payload of the first application
         self._context = context  # what the client has seen; used only by removes
         self._shown = shown
-        self._held: dict[bytes, None] = {}
+        self._inputs: dict[bytes, None] = {}
         self._base = packed.empty(self.kind)
         self.size_max = size_max
 
-    def over(self, clock: dvv.Clock) -> dvv.Context:
+    def prepare(self, clock: dvv.Clock) -> dvv.Context:
         """Merge the row's values, and return the context that the new value supersedes.
 
         It is called again if a rollback requires a new dot. The row then contains the first result
@@ -87,10 +95,10 @@ class Update:
                 raise Refused(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
                 )
-            if payload != self._made:
-                self._held[payload] = None
+            if payload != self._first_result:
+                self._inputs[payload] = None
         try:
-            states = [packed.decode(payload) for payload in self._held]
+            states = [packed.decode(payload) for payload in self._inputs]
             for state in states:
                 if state.kind != self.kind:
                     held, wanted = NAMES[state.kind], NAMES[self.kind]
@@ -102,10 +110,12 @@ class Update:
             raise Refused(WRONG_TYPE, str(error)) from None
         return covered
 
-    def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
+    def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Apply the operations and return the value for dot (actor, n)."""
         try:
-            made = packed.apply(self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context)
+            state = packed.apply(
+                self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context
+            )
         except Mismatch as error:
             raise Refused(WRONG_TYPE, str(error)) from None
         except Unseen as error:
@@ -116,20 +126,20 @@ class Update:
             raise Refused(INVALID, str(error)) from None
         # Decoded lists are many times larger than the payload: do not keep them during replication.
         self._base = packed.empty(self.kind)
-        payload = packed.encode(made)
+        payload = packed.encode(state)
         if len(payload) > self.size_max and not self._only_shrinks(len(payload)):
             raise Refused(
                 TOO_LARGE,
                 f"the {NAMES[self.kind]} would have {len(payload):,} bytes; at most "
                 f"{self.size_max:,} fit",
             )
-        self._made = payload
+        self._first_result = payload
         return *value[: dvv.PAYLOAD], payload
 
     def _only_shrinks(self, size: int) -> bool:
         """Merges can take a value over the limit. Removes must still work, to bring it back."""
         removes = all(verb == convergent.REMOVE for _, verb, *_ in self._ops)
-        return removes and size <= sum(map(len, self._held)) + _ACTOR_ENTRY_BYTES
+        return removes and size <= sum(map(len, self._inputs)) + _ACTOR_ENTRY_BYTES
 
 
 def check_plain(payload: bytes, flags: int) -> int:

@@ -142,7 +142,7 @@ class Writes:
         elif op.is_owner:
             if self._detector.peers_not_up:
                 self._check_reachable(op)
-            self._ask_or_mint(op, checked.attempt)
+            self._look_up_or_store(op, checked.attempt)
         elif forwarded:
             raise unavailable("a forwarded put", 1, 0, list(op.owners))
         else:
@@ -265,7 +265,7 @@ class Writes:
 
     # --- the put id lookup ----------------------------------------------------------------------
 
-    def _ask_or_mint(self, op: Put, attempt: int) -> None:
+    def _look_up_or_store(self, op: Put, attempt: int) -> None:
         """Store the put, first querying other replicas if this node may be missing data.
 
         A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
@@ -281,7 +281,7 @@ class Writes:
                 others = [name for name in op.register.readers if name != self._me]
                 if self._ask_all(op, self._detector.in_order(others), known):
                     return
-        self._mint(op)
+        self._store_and_replicate(op)
 
     @staticmethod
     def _use_last_write_wins(op: Put, attempt: int) -> None:
@@ -333,7 +333,7 @@ class Writes:
         op.asking = 0 if message.known else op.asking - 1
         if not op.asking:
             op.waiting.clear()
-            self._mint(op)
+            self._store_and_replicate(op)
 
     def on_timeout(self, op: Put, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
@@ -343,7 +343,7 @@ class Writes:
         self._stats["questions_unanswered"] += 1
         op.asking, op.purged = 0, []
         op.waiting.clear()
-        self._mint(op)
+        self._store_and_replicate(op)
         return now_ms + self._config.replica_timeout_ms
 
     def on_stale_epoch(self, op: Put, peer: str) -> None:
@@ -366,21 +366,21 @@ class Writes:
         if not op.is_owner:
             nodes += self._routing.fallbacks(op.partition)
         if not self._ask_all(op, nodes, op.is_owner and self._knows(op)):
-            self._mint(op)
+            self._store_and_replicate(op)
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
         """Ignore the response, because nothing has been replicated yet."""
 
     # --- assigning a dot ------------------------------------------------------------------------
 
-    def _mint(self, op: Put) -> None:
+    def _store_and_replicate(self, op: Put) -> None:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.register is not self._table.registers[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing, self._config.w)
             op.purged = []
         try:
-            self._store_here(op)
+            self._store_locally(op)
         except Refused as refusal:
             op.done = True
             self._operations.close(op)
@@ -391,7 +391,7 @@ class Writes:
         elif not op.asking:
             self._fanout.begin(op)
 
-    def _store_here(self, op: Put) -> None:
+    def _store_locally(self, op: Put) -> None:
         if op.is_owner:
             record = self._replica.record(op.skey)
             held = record[CHECKSUM_BYTES:]
@@ -406,12 +406,12 @@ class Writes:
         if context is None:
             return
         op.context = context
-        op.minted, op.step = True, self._turn.step
+        op.has_dot, op.step = True, self._turn.step
         op.count(self._me, "" if op.is_owner else op.owners[0])
         if (clock or not op.is_owner) and self._is_applied(op, clock):
             op.clock, op.obj = clock, held
         else:
-            self._copy.mint(op, record, clock)
+            self._copy.store_put(op, record, clock)
 
     def _prune_context(self, op: Put, clock: dvv.Clock) -> bool:
         """Remove purged actors from the context. Return False if replicas must be asked first.
@@ -528,7 +528,7 @@ class Writes:
         try:
             if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)
-                self._ask_or_mint(op, attempt)
+                self._look_up_or_store(op, attempt)
                 return
             others = self._routing.fallbacks(op.partition)
             self._check_fallbacks(op, [self._me, *others])
@@ -540,7 +540,7 @@ class Writes:
         # The put's absence here proves nothing: another fallback node may have stored it.
         if attempt > 0 and self._ask_all(op, others, False):
             return
-        self._mint(op)
+        self._store_and_replicate(op)
 
     @staticmethod
     def _check_is_sloppy(op: Put) -> None:

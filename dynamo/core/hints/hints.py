@@ -30,7 +30,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.kept import keep
-from dynamo.core.rows.replica import HINT_PARTITION, Minted, Replica
+from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, encode_record, intact
 
@@ -136,20 +136,22 @@ class Hints:
             ),
         )
 
-    def mint(
+    def store_put(
         self,
         skey: bytes,
         owners: tuple[str, ...],
         context: dvv.Context,
         value: dvv.Value,
         wall_ms: int,
-        update: dvv.Mintable | None = None,
-        apart: bool = False,
-    ) -> Minted:
+        update: dvv.ValueBuilder | None = None,
+        separate_actor: bool = False,
+    ) -> StoredPut:
         """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
         hint_targets, since, held, before = self._standing_for(skey, wall_ms)
         clock = dvv.decode(held)
-        new, actor, n = self._replica.mint(HINT_PARTITION, clock, context, value, update, apart)
+        new, actor, n = self._replica.assign_dot(
+            HINT_PARTITION, clock, context, value, update, separate_actor
+        )
         superseded = self._replica.remember_superseded(skey, clock, new)
         for hint_target in owners:
             hint_targets = with_hint_target(hint_targets, hint_target)

@@ -32,7 +32,7 @@ SMALL_BYTES = 512
 HINT_PARTITION = 1 << PARTITION_BITS  # a pseudo-partition for the hint space
 
 # The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
-Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
+StoredPut = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 
 
 class Replica:
@@ -225,28 +225,29 @@ class Replica:
 
     # --- writes ---------------------------------------------------------------------------------
 
-    def mint(
+    def assign_dot(
         self,
         partition: int,
         clock: dvv.Clock,
         context: dvv.Context,
         value: dvv.Value,
-        update: dvv.Mintable | None = None,
-        apart: bool = False,
+        update: dvv.ValueBuilder | None = None,
+        separate_actor: bool = False,
         purged_actor: bytes = b"",
     ) -> tuple[dvv.Clock, bytes, int]:
         """Add `value` under a new local dot and return the clock, actor and counter.
 
-        An `update` supplies the context and the final value. With `apart`, the actor has no other
-        surviving value, so a context can cover this one alone. `purged_actor` wrote the key before
-        its last purge, and is resumed if neither the row nor the context has a local actor.
+        An `update` supplies the context and the final value. With `separate_actor`, the actor has
+        no other surviving value, so a context can cover this one alone. `purged_actor` wrote the
+        key before its last purge, and is resumed if neither the row nor the context has a local
+        actor.
         """
         if update is not None:
-            context = update.over(clock)
+            context = update.prepare(clock)
         if context:
             self.retire_if_context_ahead(partition, clock, context)
         prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
-        taken = {a for a, n, values in clock if apart and values and context.get(a, 0) < n}
+        taken = {a for a, n, values in clock if separate_actor and values and context.get(a, 0) < n}
         for actor in (*dvv.context_of(clock), *context, purged_actor):
             is_free = actor.startswith(prefix) and actor not in taken
             if is_free and (final := retired.final(actor)) != UNKNOWN:
@@ -257,7 +258,7 @@ class Replica:
             context = {**context, actor: max(final, context.get(actor, 0))}
         if update is not None:
             n = max(dvv.counter(clock, actor), context.get(actor, 0)) + 1
-            value = update.made(value, actor, n)
+            value = update.build(value, actor, n)
         if final is not None:
             retired.remove(actor)
         clock, n = dvv.put(clock, context, actor, value)
@@ -271,9 +272,9 @@ class Replica:
         clock: dvv.Clock,
         context: dvv.Context,
         value: dvv.Value,
-        update: dvv.Mintable | None = None,
-        apart: bool = False,
-    ) -> Minted:
+        update: dvv.ValueBuilder | None = None,
+        separate_actor: bool = False,
+    ) -> StoredPut:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
         superseded: list[bytes] = []
         if update is None and clock and (actor := self._follow(partition, clock, context)):
@@ -286,7 +287,9 @@ class Replica:
             self.ids.remember_all(superseded, partition, skey)
         else:
             purged_actor = self.identity.retired_actors.of_key(skey)
-            new, actor, n = self.mint(partition, clock, context, value, update, apart, purged_actor)
+            new, actor, n = self.assign_dot(
+                partition, clock, context, value, update, separate_actor, purged_actor
+            )
             if clock:
                 new, superseded = self.apply_superseded(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
@@ -296,7 +299,8 @@ class Replica:
     def _follow(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
 
-        That is true of nearly every overwrite. `mint` gives the same result three times slower.
+        That is true of nearly every overwrite. `assign_dot` gives the same result three times
+        slower.
         """
         if len(context) != len(clock):
             return b""

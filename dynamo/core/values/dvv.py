@@ -59,13 +59,13 @@ COUNTER: Final = 1
 VALUES: Final = 2
 
 
-class Mintable(Protocol):
+class ValueBuilder(Protocol):
     """A value that depends on the row that it is written over, and on its own dot."""
 
-    def over(self, clock: Clock) -> Context:
+    def prepare(self, clock: Clock) -> Context:
         """Read the stored clock and return the context that the new value supersedes."""
 
-    def made(self, value: Value, actor: bytes, n: int) -> Value:
+    def build(self, value: Value, actor: bytes, n: int) -> Value:
         """Build the final value for dot (actor, n) from the client's value."""
 
 

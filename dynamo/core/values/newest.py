@@ -52,12 +52,12 @@ class Latest:
         self._first = first
         self._after_ms = 0
 
-    def over(self, clock: dvv.Clock) -> dvv.Context:
+    def prepare(self, clock: dvv.Clock) -> dvv.Context:
         """Read the stored clock and return the context that the new value supersedes."""
         self._after_ms = max((value[dvv.STAMP_MS] + 1 for value in dvv.values_of(clock)), default=0)
         return both(self._context, dvv.context_of(clock)) if self._first else self._context
 
-    def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
+    def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Return the value with a timestamp above all others in the row."""
         put_id, flags, stamp_ms, expires_ms, payload = value
         return put_id, flags, max(stamp_ms, self._after_ms), expires_ms, payload
@@ -72,7 +72,7 @@ class Backdated(Latest):
         super().__init__(context, first=False)
         self._read_ms = read_ms
 
-    def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
+    def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Return the tombstone. Its expiry field keeps the time of the delete, for reports."""
-        put_id, flags, stamp_ms, _, payload = super().made(value, actor, n)
+        put_id, flags, stamp_ms, _, payload = super().build(value, actor, n)
         return put_id, flags, min(stamp_ms, self._read_ms), value[dvv.STAMP_MS], payload

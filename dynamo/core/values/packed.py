@@ -292,11 +292,11 @@ class Tree:
 
 def apply(state: Packed, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context) -> Packed:
     """Apply operations under the row dot (actor, n), exactly as `convergent.apply` does."""
-    made = with_known(state, {**state.known, actor: n})
+    updated = with_known(state, {**state.known, actor: n})
     unseen: list[Dot] = []
     last_path: Any = None
     try:
-        tree = Tree(made, len(ops))
+        tree = Tree(updated, len(ops))
         leaves, place = tree.leaves, tree.leaves.places[actor]
         for i, (path, verb, *rest) in enumerate(ops):
             if not i or path != last_path:
@@ -329,4 +329,6 @@ def apply(state: Packed, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Con
     except cv.UNREADABLE as error:
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     cv.check_seen(unseen, state.known, seen)
-    return Packed(made.kind, made.known, cv.unknown([*state.removed, *unseen], made.known), store)
+    return Packed(
+        updated.kind, updated.known, cv.unknown([*state.removed, *unseen], updated.known), store
+    )

@@ -36,7 +36,7 @@ bug = BugRegistry()
 )
 def actor_survives_its_disk(patcher: Patcher) -> None:
     """A wiped node reuses its old actors and counts from zero."""
-    real_init, real_mint = Node.__init__, Replica.mint
+    real_init, real_mint = Node.__init__, Replica.assign_dot
 
     def init(self: Node, config: Any, me: Any, *rest: Any) -> None:
         real_init(self, config, me, *rest)
@@ -44,7 +44,7 @@ def actor_survives_its_disk(patcher: Patcher) -> None:
         self.replica.identity._prefixes.clear()
 
     patcher.set(Node, "__init__", init)
-    patcher.set(Replica, "mint", _with_same_bytes(real_mint, lambda partition: True))
+    patcher.set(Replica, "assign_dot", _with_same_bytes(real_mint, lambda partition: True))
     _never_notice_amnesia(patcher)
 
 
@@ -59,8 +59,8 @@ def stand_in_counts_on(patcher: Patcher) -> None:
     """A fallback node reuses an actor after delivering and deleting its hint."""
     patcher.set(
         Replica,
-        "mint",
-        _with_same_bytes(Replica.mint, lambda partition: partition == HINT_PARTITION),
+        "assign_dot",
+        _with_same_bytes(Replica.assign_dot, lambda partition: partition == HINT_PARTITION),
     )
 
 
@@ -76,8 +76,8 @@ def actor_survives_its_row(patcher: Patcher) -> None:
     """A key whose row was lost restarts its counter under the same actor."""
     patcher.set(
         Replica,
-        "mint",
-        _with_same_bytes(Replica.mint, lambda partition: partition != HINT_PARTITION),
+        "assign_dot",
+        _with_same_bytes(Replica.assign_dot, lambda partition: partition != HINT_PARTITION),
     )
     _never_notice_amnesia(patcher)
 
@@ -151,7 +151,7 @@ def rollback_unnoticed(patcher: Patcher) -> None:
 def actors_named_alike(patcher: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
     patcher.set(Identity, "prefix", lambda self, partition: b"always")
-    patcher.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda partition: True))
+    patcher.set(Replica, "assign_dot", _with_same_bytes(Replica.assign_dot, lambda partition: True))
     patcher.set(Identity, "retire", lambda self, partition, why: None)
     _never_notice_amnesia(patcher)
 

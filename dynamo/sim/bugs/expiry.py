@@ -55,7 +55,7 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
 @bug("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
 def delete_all_wins_by_timestamp(patcher: Patcher) -> None:
     """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
-    patcher.set(Backdated, "made", Latest.made)
+    patcher.set(Backdated, "build", Latest.build)
 
 
 @bug("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)

@@ -40,7 +40,7 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
 )
 def only_what_is_held_is_known(patcher: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
-    real = Update.over
+    real = Update.prepare
 
     def over(self: Update, clock: dvv.Clock) -> dvv.Context:
         covered = real(self, clock)
@@ -52,7 +52,7 @@ def only_what_is_held_is_known(patcher: Patcher) -> None:
         self._base = packed.decode(convergent.encode(forgetful))
         return covered
 
-    patcher.set(Update, "over", over)
+    patcher.set(Update, "prepare", over)
 
 
 def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:

@@ -125,7 +125,7 @@ def turn_handed_on_with_siblings(patcher: Patcher) -> None:
 
 
 def _never_apart(patcher: Patcher) -> None:
-    real = Replica.mint
+    real = Replica.assign_dot
 
     def mint(
         self: Replica,
@@ -133,13 +133,13 @@ def _never_apart(patcher: Patcher) -> None:
         clock: dvv.Clock,
         context: dvv.Context,
         value: dvv.Value,
-        update: dvv.Mintable | None = None,
-        apart: bool = False,
+        update: dvv.ValueBuilder | None = None,
+        separate_actor: bool = False,
         purged_actor: bytes = b"",
     ) -> tuple[dvv.Clock, bytes, int]:
         return real(self, partition, clock, context, value, update, False, purged_actor)
 
-    patcher.set(Replica, "mint", mint)
+    patcher.set(Replica, "assign_dot", mint)
 
 
 @bug("D4: no version vector covers one of them without the other", "I4", near=SAVING)

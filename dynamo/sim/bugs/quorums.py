@@ -283,7 +283,7 @@ def minted_and_denied(patcher: Patcher) -> None:
     real = Put.on_deadline
 
     def expired(self: Put) -> None:
-        self.minted = self.maybe_applied = False
+        self.has_dot = self.maybe_applied = False
         real(self)
 
     patcher.set(Put, "on_deadline", expired)

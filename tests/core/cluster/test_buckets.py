@@ -237,8 +237,8 @@ def test_later_write_supersedes_a_value_with_a_future_timestamp():
     clock: dvv.Clock = []
     for put_id, wall_ms in ((b"1" * 16, 9_000_000), (b"2" * 16, 1_000)):
         put = newest.Latest({}, first=True)
-        context = put.over(clock)
-        value = put.made((put_id, 0, wall_ms, 0, b"v"), b"a" * 12, 1)
+        context = put.prepare(clock)
+        value = put.build((put_id, 0, wall_ms, 0, b"v"), b"a" * 12, 1)
         clock, _ = dvv.put(clock, context, b"a" * 12, value)
     assert [value[:3] for value in dvv.values_of(clock)] == [(b"2" * 16, 0, 9_000_001)]
 
