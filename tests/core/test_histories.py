@@ -723,13 +723,13 @@ def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["z"]
 
-    monkeypatch.setattr(Writes, "_doubt_if_late", lambda self, message, deadline_ms: message)
+    monkeypatch.setattr(Writes, "_as_retry_if_late", lambda self, message, deadline_ms: message)
     hand = Hand(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["z"], "safe even if its age is unknown (seed 2033)"
 
-    monkeypatch.setattr(Writes, "_context", auto_covers)
+    monkeypatch.setattr(Writes, "_resolve_context", auto_covers)
     hand = Hand(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
@@ -757,7 +757,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
         return hand.read(a)
 
     assert deleted_and_late() == []
-    monkeypatch.setattr(Writes, "_context", auto_covers)
+    monkeypatch.setattr(Writes, "_resolve_context", auto_covers)
     assert deleted_and_late() == ["x"]
 
 

@@ -179,7 +179,7 @@ class Fanout:
             elif op.is_owner and hint_target in op.uncovered:
                 # No fallback node is left, so store a hint that refers to the local row. It is on
                 # the same disk, and does not count twice.
-                self.copy.keep_for(op, hint_target)
+                self.copy.store_own_hint(op, hint_target)
                 del op.uncovered[hint_target]
         self._finish(op)
 
@@ -283,7 +283,7 @@ class Fanout:
         # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
-        self.copy.take_in(op, returned)
+        self.copy.merge_remote(op, returned)
         op.clock = dvv.drop_superseded(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
 
     def _forgot(self, op: Put, returned: bytes) -> bool:

@@ -14,7 +14,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 
 
-class Held(NamedTuple):
+class LocalRecord(NamedTuple):
     """A record, b"" for none, and whether it counts toward R (R4)."""
 
     record: bytes
@@ -35,23 +35,23 @@ class LocalCopy:
         """The object held, b"" for none."""
         return self._replica.obj(skey) if is_owner else self.hints.peek(skey)
 
-    def for_reader(self, partition: int, skey: bytes) -> Held:
+    def for_reader(self, partition: int, skey: bytes) -> LocalRecord:
         """The record to return for another node's read."""
         if self._me in self._table.owners(partition):
             record = self._replica.record(skey)
-            return Held(record, self._replica.counts_toward_r(partition, skey, record))
+            return LocalRecord(record, self._replica.counts_toward_r(partition, skey, record))
         if self._me in self._table.writers(partition):
-            return Held(self._replica.record(skey), False)
+            return LocalRecord(self._replica.record(skey), False)
         obj = self.hints.peek(skey)
-        return Held(encode_record(skey, obj) if obj else b"", bool(obj))
+        return LocalRecord(encode_record(skey, obj) if obj else b"", bool(obj))
 
     # --- puts that are coordinated here -----------------------------------------------------------
 
-    def holds(self, op: Put) -> bool:
+    def has_put(self, op: Put) -> bool:
         """Whether the put is stored here and has not been superseded."""
         return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
 
-    def take_in(self, op: Put, obj: bytes) -> None:
+    def merge_remote(self, op: Put, obj: bytes) -> None:
         """Merge what another node knows of the key."""
         if op.is_owner:
             self._replica.merge(op.partition, op.skey, obj)
@@ -84,6 +84,6 @@ class LocalCopy:
             )
         op.clock, op.obj, op.actor, op.n, op.superseded = stored
 
-    def keep_for(self, op: Put, hint_target: str) -> None:
+    def store_own_hint(self, op: Put, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
         self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)

@@ -42,7 +42,6 @@ class Put(Operation):
     __slots__ = (
         "acked_by",
         "actor",
-        "asking",
         "at_most_once",
         "clock",
         "context",
@@ -50,11 +49,12 @@ class Put(Operation):
         "has_dot",
         "is_owner",
         "levels",
+        "lookups_needed",
         "maybe_applied",
         "mode",
         "n",
         "obj",
-        "purged",
+        "purged_actors",
         "quorum",
         "spared",
         "stage",
@@ -98,9 +98,9 @@ class Put(Operation):
         self.has_dot = False
         self.at_most_once = False  # only the node with the first attempt can handle a retry (T4)
         self.maybe_applied = False  # another node may have applied an earlier attempt
-        self.asking = 0  # responses to the put id lookup that are still needed
+        self.lookups_needed = 0  # responses to the put id lookup that are still needed
         # The actors to remove from the context after that lookup; None until they are determined.
-        self.purged: list[bytes] | None = None
+        self.purged_actors: list[bytes] | None = None
         self.acked_by: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.fallbacks: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store

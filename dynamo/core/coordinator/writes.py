@@ -128,12 +128,12 @@ class Writes:
         register = self._table.registers[partition_of_storage_key(skey)]
         if not register.ver:
             raise self._routing.unknown_ownership()
-        checked = self._doubt_if_late(request, deadline_ms)
-        op = self._operation(client, checked, deadline_ms, skey, register)
+        checked = self._as_retry_if_late(request, deadline_ms)
+        op = self._create_operation(client, checked, deadline_ms, skey, register)
         if (
             op.at_most_once
             and checked.attempt
-            and self._outcome_unknown(op, self._begun_ms(request, deadline_ms))
+            and self._outcome_unknown(op, self._earliest_send_ms(request, deadline_ms))
         ):
             op.maybe_applied = True
             self._refuse(
@@ -153,12 +153,12 @@ class Writes:
             fallback = partial(self._coordinate_as_fallback, op)
             self._forwarding.forward(client, checked, skey, deadline_ms, register, fallback)
 
-    def _begun_ms(self, request: m.Put, deadline_ms: int) -> int:
+    def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
         max_ms = self._config.timeout_ms_max
         return deadline_ms - (max_ms if request.attempt else min(request.timeout_ms, max_ms))
 
-    def _doubt_if_late(self, request: m.Put, deadline_ms: int) -> m.Put:
+    def _as_retry_if_late(self, request: m.Put, deadline_ms: int) -> m.Put:
         """Treat a delayed first attempt as a retry, which looks up its put id before storing.
 
         The client may have retried elsewhere and made further writes since. One lookup avoids a
@@ -172,18 +172,18 @@ class Writes:
         self._stats["late_puts"] += 1
         return replace(request, attempt=1)
 
-    def _outcome_unknown(self, op: Put, begun_ms: int) -> bool:
+    def _outcome_unknown(self, op: Put, earliest_ms: int) -> bool:
         """Whether another attempt of an update may have been applied without this node knowing."""
         replica = self._replica
         if not op.is_owner:
             return True
-        if op.value[dvv.PUT_ID] in replica.superseded_ids or self._copy.holds(op):
+        if op.value[dvv.PUT_ID] in replica.superseded_ids or self._copy.has_put(op):
             return False
         if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it was the fallback for the first attempt, and is now a replica
-        return not replica.ids.knows_ids(op.partition, begun_ms)
+        return not replica.ids.knows_ids(op.partition, earliest_ms)
 
-    def _operation(
+    def _create_operation(
         self,
         client: Client,
         request: m.Put,
@@ -253,13 +253,13 @@ class Writes:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
-        spare = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
-        kept = dict(zip(missing, spare, strict=False))
+        fallbacks = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
+        fallback_for = dict(zip(missing, fallbacks, strict=False))
         for names, w, pw in op.quorum.replica_sets:
             up = [name for name in names if usable(name)]
             if len(up) < pw:
                 raise unavailable(f"pw={pw}", pw, len(up), up)
-            up += [kept[name] for name in names if name in kept]
+            up += [fallback_for[name] for name in names if name in fallback_for]
             if len(up) < w:
                 raise unavailable(f"w={w}", w, len(up), up)
 
@@ -274,12 +274,12 @@ class Writes:
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
-        repeated = attempt > 0 and not op.at_most_once
-        if repeated or op.mode == AUTO:
-            known = self._knows(op)
-            if repeated or not known:
+        is_retry = attempt > 0 and not op.at_most_once
+        if is_retry or op.mode == AUTO:
+            is_synced = self._is_synced_reader(op)
+            if is_retry or not is_synced:
                 others = [name for name in op.register.readers if name != self._me]
-                if self._ask_all(op, self._detector.in_order(others), known):
+                if self._start_id_lookup(op, self._detector.in_order(others), is_synced):
                     return
         self._store_and_replicate(op)
 
@@ -290,21 +290,21 @@ class Writes:
         if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
-    def _knows(self, op: Put) -> bool:
+    def _is_synced_reader(self, op: Put) -> bool:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.register.next and self._me not in op.register.readers:
             return False
         return self._replica.identity.counts(op.partition)
 
-    def _ask_all(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
+    def _start_id_lookup(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
         enough = levels.id_lookup_size(self._config, len(op.register.readers))
-        op.asking = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
-        for name in nodes if op.asking else ():
-            self._ask(op, name)
-        return op.asking > 0
+        op.lookups_needed = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
+        for name in nodes if op.lookups_needed else ():
+            self._send_id_lookup(op, name)
+        return op.lookups_needed > 0
 
-    def _ask(self, op: Put, name: str) -> None:
+    def _send_id_lookup(self, op: Put, name: str) -> None:
         register = op.register
         op.waiting[name] = ""
         if round_trip_ms := self._detector.round_trip_ms([name]):
@@ -318,20 +318,20 @@ class Writes:
 
     def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
-        if not isinstance(op, Put) or not op.asking or sender not in op.waiting:
+        if not isinstance(op, Put) or not op.lookups_needed or sender not in op.waiting:
             return
         del op.waiting[sender]
         if message.obj:
-            self._copy.take_in(op, message.obj)
-        if message.known and not self._copy.holds(op):
+            self._copy.merge_remote(op, message.obj)
+        if message.known and not self._copy.has_put(op):
             # The put was applied and superseded, even if the returned row does not show it. A new
             # dot would make it reappear next to the value that replaced it.
             self._replica.ids.remember(op.value[dvv.PUT_ID], op.partition)
         if message.known:
             self._stats["ids_found"] += 1
-            op.purged = []
-        op.asking = 0 if message.known else op.asking - 1
-        if not op.asking:
+            op.purged_actors = []
+        op.lookups_needed = 0 if message.known else op.lookups_needed - 1
+        if not op.lookups_needed:
             op.waiting.clear()
             self._store_and_replicate(op)
 
@@ -341,7 +341,7 @@ class Writes:
         if now_ms < due_ms:
             return due_ms
         self._stats["questions_unanswered"] += 1
-        op.asking, op.purged = 0, []
+        op.lookups_needed, op.purged_actors = 0, []
         op.waiting.clear()
         self._store_and_replicate(op)
         return now_ms + self._config.replica_timeout_ms
@@ -353,11 +353,11 @@ class Writes:
         """
         if op.register is self._table.registers[op.partition]:
             self._stats["asked_again"] += 1
-            self._ask(op, peer)
+            self._send_id_lookup(op, peer)
             return
         self._stats["questions_retargeted"] += 1
         self._operations.close(op)
-        op.asking, op.purged = 0, []
+        op.lookups_needed, op.purged_actors = 0, []
         op.waiting.clear()
         op.target_replicas(self._routing, self._config.w)
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
@@ -365,7 +365,7 @@ class Writes:
         nodes = self._detector.in_order(others)
         if not op.is_owner:
             nodes += self._routing.fallbacks(op.partition)
-        if not self._ask_all(op, nodes, op.is_owner and self._knows(op)):
+        if not self._start_id_lookup(op, nodes, op.is_owner and self._is_synced_reader(op)):
             self._store_and_replicate(op)
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
@@ -378,7 +378,7 @@ class Writes:
         if op.register is not self._table.registers[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing, self._config.w)
-            op.purged = []
+            op.purged_actors = []
         try:
             self._store_locally(op)
         except Refused as refusal:
@@ -388,28 +388,28 @@ class Writes:
             return
         if op.done:
             self._operations.close(op)
-        elif not op.asking:
+        elif not op.lookups_needed:
             self._fanout.begin(op)
 
     def _store_locally(self, op: Put) -> None:
         if op.is_owner:
             record = self._replica.record(op.skey)
-            held = record[CHECKSUM_BYTES:]
+            stored = record[CHECKSUM_BYTES:]
         else:
             self._check_is_sloppy(op)
             record = b""
-            held = self._copy.obj(op.skey, is_owner=False)
-        clock = dvv.decode(held) if held else []
+            stored = self._copy.obj(op.skey, is_owner=False)
+        clock = dvv.decode(stored) if stored else []
         if len(op.context) > len(clock) and not self._prune_context(op, clock):
             return
-        context = self._context(op, clock)
+        context = self._resolve_context(op, clock)
         if context is None:
             return
         op.context = context
         op.has_dot, op.step = True, self._turn.step
         op.count(self._me, "" if op.is_owner else op.owners[0])
         if (clock or not op.is_owner) and self._is_applied(op, clock):
-            op.clock, op.obj = clock, held
+            op.clock, op.obj = clock, stored
         else:
             self._copy.store_put(op, record, clock)
 
@@ -420,18 +420,18 @@ class Writes:
         """
         if op.flags & UPDATE or not op.is_owner:
             return True
-        if op.purged is None:
+        if op.purged_actors is None:
             others = [name for name in op.owners if name != self._me]
-            is_stable = not op.register.next and self._knows(op)
+            is_stable = not op.register.next and self._is_synced_reader(op)
             if not is_stable or not all(map(self._detector.usable, others)):
                 return True
-            op.purged = self._replica.unresumable(op.partition, clock, op.context)
-            if op.purged and others:
-                op.asking = len(others)
+            op.purged_actors = self._replica.unresumable(op.partition, clock, op.context)
+            if op.purged_actors and others:
+                op.lookups_needed = len(others)
                 for name in others:
-                    self._ask(op, name)
+                    self._send_id_lookup(op, name)
                 return False
-        purged = set(op.purged)
+        purged = set(op.purged_actors)
         if len(op.context) > len(clock) + PURGED_ACTORS_MAX:
             identity = self._replica.identity
             prefix, final = identity.prefix(op.partition), identity.retired_actors.final
@@ -464,7 +464,7 @@ class Writes:
         put_id = op.value[dvv.PUT_ID]
         return put_id in self._replica.superseded_ids or dvv.has_id(clock, put_id)
 
-    def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+    def _resolve_context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after responding with CONFLICT."""
         if op.value[dvv.EXPIRES_MS] or op.flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
@@ -473,7 +473,7 @@ class Writes:
                 return op.context
             refuse_plain(op.value, self._visibility.told(clock, op.last_write_wins))
         if op.mode == CAUSAL or not clock or self._is_applied(op, clock):
-            return self._covered(op, clock)
+            return self._context_to_supersede(op, clock)
         if op.last_write_wins and not op.flags & IF_SAME:
             return op.context
         if op.mode == BLIND:
@@ -488,7 +488,7 @@ class Writes:
             return {}
         # If a replica may also have the put, CONFLICT would be wrong: store it as a sibling.
         if op.maybe_applied or dvv.is_covered(clock, op.context):
-            return self._covered(op, clock)
+            return self._context_to_supersede(op, clock)
         self._stats["conflicts"] += 1
         op.done = True
         shown = self._visibility.told(clock, op.last_write_wins)
@@ -500,7 +500,7 @@ class Writes:
         return None
 
     @staticmethod
-    def _covered(op: Put, clock: dvv.Clock) -> dvv.Context:
+    def _context_to_supersede(op: Put, clock: dvv.Clock) -> dvv.Context:
         """Return the context to supersede, marking the put if it may be next to unread values."""
         if not op.flags & UNREAD:
             return op.context
@@ -538,7 +538,7 @@ class Writes:
         self._stats["stood_in"] += 1
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         # The put's absence here proves nothing: another fallback node may have stored it.
-        if attempt > 0 and self._ask_all(op, others, False):
+        if attempt > 0 and self._start_id_lookup(op, others, False):
             return
         self._store_and_replicate(op)
 
@@ -549,7 +549,7 @@ class Writes:
 
     def _check_fallbacks(self, op: Put, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
-        kept = self._fanout.by_need(op, list(op.owners))[: len(nodes)]
-        if not op.quorum.is_met_by(kept):
+        covered = self._fanout.by_need(op, list(op.owners))[: len(nodes)]
+        if not op.quorum.is_met_by(covered):
             w = op.quorum.w
             raise unavailable(f"w={w}", w, len(nodes), nodes)

@@ -300,12 +300,12 @@ def clocks_not_canonical(patcher: Patcher) -> None:
 @bug("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
 def delete_covers_everything(patcher: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
-    real = Writes._context
+    real = Writes._resolve_context
 
     def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         return dvv.context_of(clock) if op.flags & m.DELETE else real(self, op, clock)
 
-    patcher.set(Writes, "_context", context)
+    patcher.set(Writes, "_resolve_context", context)
 
 
 @bug("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
@@ -330,10 +330,10 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
 @bug("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
 def refused_and_stored(patcher: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
-    real = Writes._context
+    real = Writes._resolve_context
 
     def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         found = real(self, op, clock)
         return {} if found is None else found
 
-    patcher.set(Writes, "_context", context)
+    patcher.set(Writes, "_resolve_context", context)

@@ -34,14 +34,14 @@ APART = near(
 
 def _covering_all(patcher: Patcher, if_same: bool) -> None:
     """Make such puts replace everything that their coordinator holds."""
-    real = Writes._context
+    real = Writes._resolve_context
 
     def context(self: Writes, op: Any, clock: dvv.Clock) -> dvv.Context | None:
         if op.mode == m.AUTO and bool(op.flags & m.IF_SAME) == if_same:
             return {**op.context, **dvv.context_of(clock)}
         return real(self, op, clock)
 
-    patcher.set(Writes, "_context", context)
+    patcher.set(Writes, "_resolve_context", context)
 
 
 @bug(

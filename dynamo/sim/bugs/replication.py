@@ -324,12 +324,12 @@ def checks_not_checked(patcher: Patcher) -> None:
 @bug("I14: values at the limit", "I14", near=near(large=0.2))
 def long_values_cut(patcher: Patcher) -> None:
     """Large values are silently truncated."""
-    real = Writes._operation
+    real = Writes._create_operation
 
     def operation(self: Writes, client: Any, asked: m.Put, *rest: Any) -> Any:
         return real(self, client, replace(asked, value=asked.value[:1_000]), *rest)
 
-    patcher.set(Writes, "_operation", operation)
+    patcher.set(Writes, "_create_operation", operation)
 
 
 @bug("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
