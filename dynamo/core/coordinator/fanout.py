@@ -85,38 +85,38 @@ class Fanout:
     def begin(self, op: Put) -> None:
         """Start replicating a put that was just stored locally."""
         op.stage = self
-        self.spread(op)
+        self.replicate(op)
         self.progress(op)
 
-    def spread(self, op: Put) -> None:
+    def replicate(self, op: Put) -> None:
         """Send the object to every other replica, or to its fallback node."""
         me = self._me
         if op.flags & DURABLE:
             self._turn.sync = True
-        op.used[me] = None
+        op.contacted[me] = None
         missing = []
         acked_by = op.acked_by
-        kept = len(acked_by) > 1 or not op.is_owner
-        doubts, distant = self._detector.peers_not_up, self._detector.links.distant
+        is_partly_stored = len(acked_by) > 1 or not op.is_owner
+        peers_not_up, distant = self._detector.peers_not_up, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
-            if name == me or (kept and acked_by.get(name) == name):
+            if name == me or (is_partly_stored and acked_by.get(name) == name):
                 continue
-            op.uncovered[name] = None
+            op.outstanding[name] = None
             if name in distant:
                 op.retry_at_ms[name] = self._due_ms(op, name)
-            if not doubts or self._detector.usable(name):
+            if not peers_not_up or self._detector.usable(name):
                 op.waiting[name] = ""
-                op.used[name] = None
+                op.contacted[name] = None
                 self.replies.ahead.append((name, message))
             else:
                 missing.append(name)
-        if kept:
+        if is_partly_stored:
             for name in acked_by:  # a fallback node, or this one, has a hint for them
-                op.uncovered.pop(name, None)
-            missing = [name for name in missing if name in op.uncovered]
+                op.outstanding.pop(name, None)
+            missing = [name for name in missing if name in op.outstanding]
         if missing:
-            self.cover(op, missing, self._within_reach(op))
+            self.send_hints(op, missing, self._replicas_can_meet_w(op))
 
     def _due_ms(self, op: Put, name: str) -> int:
         """Return when a REPLICATE that is sent to this node now times out."""
@@ -124,7 +124,7 @@ class Fanout:
         return op.due_ms(self._turn.now_ms, self._config.replica_timeout_ms, round_trip_ms)
 
     @staticmethod
-    def _within_reach(op: Put) -> bool:
+    def _replicas_can_meet_w(op: Put) -> bool:
         """Whether the replicas asked so far can meet W, which makes hints optional.
 
         W is never met yet when a hint is sent. If that alone made it required, no limit would ever
@@ -133,17 +133,15 @@ class Fanout:
         contacted = [name for name, hint_target in op.waiting.items() if not hint_target]
         return op.quorum.is_met_by(op.acked_by.keys() | contacted)
 
-    def send(self, op: Put, name: str, hint_target: str, spare: bool = False) -> None:
-        """Send the object to a replica, or as a hint for `hint_target`. A `spare` hint is
-        optional.
-        """
+    def send(self, op: Put, name: str, hint_target: str, optional: bool = False) -> None:
+        """Send the object to a replica, or as a hint for `hint_target`."""
         op.waiting[name] = hint_target
-        op.used[name] = None
+        op.contacted[name] = None
         op.retry_at_ms[hint_target or name] = self._due_ms(op, name)
-        self.replies.ahead.append((name, self._message(op, hint_target, spare)))
+        self.replies.ahead.append((name, self._message(op, hint_target, optional)))
 
-    def _message(self, op: Put, hint_target: str, spare: bool = False) -> m.Replicate:
-        register, needed = op.register, not (op.done or spare)
+    def _message(self, op: Put, hint_target: str, optional: bool = False) -> m.Replicate:
+        register, needed = op.register, not (op.done or optional)
         return m.Replicate(
             op.req,
             self._operations.remaining_ms(op),
@@ -158,33 +156,35 @@ class Fanout:
             op.obj,
         )
 
-    def cover_spared(self, op: Put) -> None:
+    def requeue_refused_hints(self, op: Put) -> None:
         """Requeue rejected optional hints that are now needed to reach W."""
-        if op.spared and not op.done:
-            op.uncovered |= op.spared
-            op.spared.clear()
+        if op.refused_hints and not op.done:
+            op.outstanding |= op.refused_hints
+            op.refused_hints.clear()
 
-    def cover(self, op: Put, hint_targets: list[str], spare: bool = False) -> None:
+    def send_hints(self, op: Put, hint_targets: list[str], optional: bool = False) -> None:
         """Store hints for unresponsive replicas.
 
-        `spare` means that W does not need them, so a fallback node may reject them.
+        `optional` means that W does not need them, so a fallback node may reject them.
         """
-        used = op.used
+        contacted = op.contacted
         nodes = [
-            n for n in self._routing.fallbacks(op.partition) if n not in used and n not in op.owners
+            n
+            for n in self._routing.fallbacks(op.partition)
+            if n not in contacted and n not in op.owners
         ]
-        for hint_target in self.by_need(op, hint_targets):
+        for hint_target in self.by_fallback_priority(op, hint_targets):
             if nodes:
-                self.send(op, nodes.pop(0), hint_target, spare)
-            elif op.is_owner and hint_target in op.uncovered:
+                self.send(op, nodes.pop(0), hint_target, optional)
+            elif op.is_owner and hint_target in op.outstanding:
                 # No fallback node is left, so store a hint that refers to the local row. It is on
                 # the same disk, and does not count twice.
                 self.copy.store_own_hint(op, hint_target)
-                del op.uncovered[hint_target]
+                del op.outstanding[hint_target]
         self._finish(op)
 
     @staticmethod
-    def by_need(op: Put, hint_targets: list[str]) -> list[str]:
+    def by_fallback_priority(op: Put, hint_targets: list[str]) -> list[str]:
         """Order replicas so that those in both replica sets get fallback nodes first."""
         replica_sets = op.quorum.replica_sets
         if len(replica_sets) == 1:
@@ -210,33 +210,33 @@ class Fanout:
         ]
         op.acked = list(dict.fromkeys(op.acked_by.values()))
         op.waiting.clear()
-        op.uncovered.clear()
-        op.spared.clear()
+        op.outstanding.clear()
+        op.refused_hints.clear()
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.acked_by:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
             self._replica.merge(op.partition, op.skey, op.obj, op.superseded)
             op.step = self._turn.step
-            op.count(self._me, "")
-        self.spread(op)
+            op.count_ack(self._me, "")
+        self.replicate(op)
         self.progress(op)
 
-    # --- silence and refusals -------------------------------------------------------------------
+    # --- timeouts and refusals -------------------------------------------------------------------
 
     def on_timeout(self, op: Put, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
-        self.cover_spared(op)
+        self.requeue_refused_hints(op)
         overdue = [
             hint_target
-            for hint_target in op.uncovered
+            for hint_target in op.outstanding
             if op.retry_at_ms.get(hint_target, 0) <= now_ms
         ]
-        if overdue or not op.uncovered:
+        if overdue or not op.outstanding:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
-            self.cover(op, overdue)
+            self.send_hints(op, overdue)
         return min(
-            [op.retry_at_ms.get(hint_target, 0) for hint_target in op.uncovered],
+            [op.retry_at_ms.get(hint_target, 0) for hint_target in op.outstanding],
             default=op.deadline_ms,
         )
 
@@ -257,36 +257,36 @@ class Fanout:
         if message.status != STORED:
             self._not_stored(op, sender, hint_target, message.status)
             return
-        if message.seen >= op.n > 0 and self._forgot(op, message.obj):
+        if message.seen >= op.n > 0 and self._handle_rollback(op, message.obj):
             return
         if message.obj:
-            self._learn(op, message.obj)
-        op.uncovered.pop(hint_target or sender, None)
+            self._merge_returned(op, message.obj)
+        op.outstanding.pop(hint_target or sender, None)
         if not op.done:
-            op.count(sender, hint_target)
+            op.count_ack(sender, hint_target)
         self.progress(op)
 
     def _not_stored(self, op: Put, sender: str, hint_target: str, status: int) -> None:
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
-            op.uncovered.pop(hint_target, None)
+            op.outstanding.pop(hint_target, None)
             self.copy.hints.leave(hint_target)  # a fallback node runs no anti-entropy for it
             if not op.done:
-                op.spared[hint_target] = None
+                op.refused_hints[hint_target] = None
                 op.retry_at_ms.pop(hint_target, None)
-                op.used.pop(sender, None)
+                op.contacted.pop(sender, None)
             self._finish(op)
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
-            self.cover(op, [hint_target or sender])
+            self.send_hints(op, [hint_target or sender])
 
-    def _learn(self, op: Put, returned: bytes) -> None:
+    def _merge_returned(self, op: Put, returned: bytes) -> None:
         # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.merge_remote(op, returned)
         op.clock = dvv.drop_superseded(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
 
-    def _forgot(self, op: Put, returned: bytes) -> bool:
+    def _handle_rollback(self, op: Put, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
 
         It is no proof if the local row has superseded the value under a current actor. In that
@@ -330,12 +330,12 @@ class Fanout:
         op.acked_by.clear()
         op.fallbacks.clear()
         if op.is_owner:
-            op.count(self._me, "")
+            op.count_ack(self._me, "")
         op.waiting.clear()
-        op.uncovered.clear()
-        op.spared.clear()
+        op.outstanding.clear()
+        op.refused_hints.clear()
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        self.spread(op)
+        self.replicate(op)
         self.progress(op)
         return True
 
@@ -343,17 +343,17 @@ class Fanout:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.has_quorum:
             self._respond(op)
-        if not op.uncovered:
+        if not op.outstanding:
             self._finish(op)
 
     def _finish(self, op: Put) -> None:
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
-        if not op.uncovered and op.done:
+        if not op.outstanding and op.done:
             self._operations.close(op)
-        elif not op.waiting and not op.done and not op.uncovered and not op.has_quorum:
-            if op.spared:
-                self.cover_spared(op)
-                self.cover(op, list(op.uncovered))
+        elif not op.waiting and not op.done and not op.outstanding and not op.has_quorum:
+            if op.refused_hints:
+                self.requeue_refused_hints(op)
+                self.send_hints(op, list(op.outstanding))
                 return
             op.done = True
             self._operations.close(op)
@@ -375,9 +375,9 @@ class Fanout:
         if shown and (len(shown) > 1 or shown[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
             values = as_values(shown)
             covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}
-            own = seal_context(self._visibility.secret, op.key, covered)
+            own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
-            values, own = [], b""
+            values, own_context = [], b""
         acked = explanations.told(op, []) if op.flags & EXPLAIN else op.acked[:]
         self.replies.reply(
             op.client,
@@ -387,7 +387,7 @@ class Fanout:
                 values,
                 acked,
                 op.fallbacks[:],
-                own,
+                own_context,
             ),
             op.step,
         )

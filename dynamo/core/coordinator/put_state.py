@@ -44,6 +44,7 @@ class Put(Operation):
         "actor",
         "at_most_once",
         "clock",
+        "contacted",
         "context",
         "fallbacks",
         "has_dot",
@@ -54,14 +55,13 @@ class Put(Operation):
         "mode",
         "n",
         "obj",
+        "outstanding",
         "purged_actors",
         "quorum",
-        "spared",
+        "refused_hints",
         "stage",
         "superseded",
-        "uncovered",
         "update",
-        "used",
         "value",
     )
 
@@ -103,9 +103,9 @@ class Put(Operation):
         self.purged_actors: list[bytes] | None = None
         self.acked_by: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.fallbacks: list[list[str]] = []
-        self.used: dict[str, None] = {}  # nodes that have been asked to store
-        self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
-        self.spared: dict[str, None] = {}  # replicas whose optional hint was rejected
+        self.contacted: dict[str, None] = {}  # nodes that have been asked to store
+        self.outstanding: dict[str, None] = {}  # replicas without the write or a hint
+        self.refused_hints: dict[str, None] = {}  # replicas whose optional hint was rejected
 
     def target_replicas(self, routing: Routing, default_w: int) -> None:
         """Target the partition's current replicas and cap W and PW at their number."""
@@ -115,7 +115,7 @@ class Put(Operation):
         w, pw = self.levels
         self.quorum = quorum_for_write(default_w, register.write_sets, w, pw)
 
-    def count(self, node: str, hint_target: str) -> None:
+    def count_ack(self, node: str, hint_target: str) -> None:
         """Count `node` toward W, as a replica or as the fallback for `hint_target`."""
         owner = hint_target or node
         counted = self.acked_by.get(owner)

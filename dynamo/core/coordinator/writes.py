@@ -252,7 +252,9 @@ class Writes:
     def _check_reachable(self, op: Put) -> None:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
-        missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
+        missing = self._fanout.by_fallback_priority(
+            op, [name for name in op.owners if not usable(name)]
+        )
         fallbacks = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
         fallback_for = dict(zip(missing, fallbacks, strict=False))
         for names, w, pw in op.quorum.replica_sets:
@@ -407,7 +409,7 @@ class Writes:
             return
         op.context = context
         op.has_dot, op.step = True, self._turn.step
-        op.count(self._me, "" if op.is_owner else op.owners[0])
+        op.count_ack(self._me, "" if op.is_owner else op.owners[0])
         if (clock or not op.is_owner) and self._is_applied(op, clock):
             op.clock, op.obj = clock, stored
         else:
@@ -549,7 +551,7 @@ class Writes:
 
     def _check_fallbacks(self, op: Put, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
-        covered = self._fanout.by_need(op, list(op.owners))[: len(nodes)]
+        covered = self._fanout.by_fallback_priority(op, list(op.owners))[: len(nodes)]
         if not op.quorum.is_met_by(covered):
             w = op.quorum.w
             raise unavailable(f"w={w}", w, len(nodes), nodes)

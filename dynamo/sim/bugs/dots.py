@@ -226,12 +226,12 @@ def only_the_new_value_replicated(patcher: Patcher) -> None:
     """Replicas get the new value under its dot, and not the whole clock."""
     real = Fanout._message
 
-    def message(self: Fanout, op: Put, hint_target: str, spare: bool = False) -> Any:
+    def message(self: Fanout, op: Put, hint_target: str, optional: bool = False) -> Any:
         whole = op.obj
         if op.actor:
             op.obj = dvv.encode([(op.actor, op.n, [op.value])])
         try:
-            return real(self, op, hint_target, spare)
+            return real(self, op, hint_target, optional)
         finally:
             op.obj = whole
 

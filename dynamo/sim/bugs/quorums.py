@@ -76,7 +76,7 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
         if not hint_target or hint_target not in op.acked_by:
             op.acked_by[hint_target or node] = node
 
-    patcher.set(Put, "count", count)
+    patcher.set(Put, "count_ack", count)
 
 
 @bug("C2", "I12", near=RACES)
@@ -94,7 +94,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
 @bug("C3", "I12", near=FALLS)
 def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
-    real, aim = Put.count, Put.target_replicas
+    real, aim = Put.count_ack, Put.target_replicas
 
     def count(self: Put, node: str, hint_target: str) -> None:
         flags, self.flags = self.flags, self.flags | m.SLOPPY
@@ -105,7 +105,7 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
         aim(self, routing, default_w)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
-    patcher.set(Put, "count", count)
+    patcher.set(Put, "count_ack", count)
     patcher.set(Put, "target_replicas", aim_for_anybody)
 
 

@@ -296,7 +296,7 @@ POINTS: dict[str, Point] = {
     "overloaded": Point(Dispatch, "_admit", _overloaded, 0.05),
     "asks first": Point(Writes, "_as_retry_if_late", _asks_first, 1.0),
     "actor retired": Point(Replica, "assign_dot", _actor_retired, 0.05, around="_follow"),
-    "owner left out": Point(Fanout, "spread", _owner_left_out, 0.3),
+    "owner left out": Point(Fanout, "replicate", _owner_left_out, 0.3),
     "answer lost": Point(Replies, "reply", _answer_lost, 0.05),
     "repair first": Point(Reads, "start", _repair_first, 0.5),
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
@@ -324,7 +324,7 @@ OF_MOVES: dict[str, Point] = {
     "news lost": Point(Gossip, "on_items", _news_lost, 0.8),
     "promise lost": Point(Acceptor, "on_promise", _dropped, 0.3),
     "vote lost": Point(Acceptor, "on_vote", _dropped, 0.3),
-    "copies lost": Point(Fanout, "spread", _copies_lost, 0.5),
+    "copies lost": Point(Fanout, "replicate", _copies_lost, 0.5),
     "offer lost": Point(RowHandover, "on_offer", _dropped, 0.9),
 }
 # Reached only when rows are purged.

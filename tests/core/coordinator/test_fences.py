@@ -497,7 +497,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     op.on_stale_epoch(next(iter(op.waiting)))
     assert op.acked_by == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
-    op.count(hand.c, "")
+    op.count_ack(hand.c, "")
     assert not op.has_quorum, "W disks in total, but the two replicas in (a, b, d) share one"
     hand.run(2)
     assert hand.values(hand.d) == ["v"]
