@@ -586,7 +586,7 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     answer = Reads.respond
 
     def answer_from_what_was_read(self, op):
-        op.owner = False
+        op.is_owner = False
         answer(self, op)
 
     monkeypatch.setattr(dvv, "live", hide_all)

@@ -3,9 +3,9 @@
 A request with EXPLAIN gets a `waiting` dict that records its own changes. Other requests pay
 nothing for tracing.
 
-    trace       [coordinator, owners, behind, events]
+    trace       [coordinator, owners, stale, events]
     owners      the key's replicas, according to the coordinator
-    behind      stale replicas, which receive a read repair
+    stale       the replicas that receive a read repair
     event       [ms, node, home] for a request, where a non-empty `home` is a hint's target;
                 [ms, node] for a response. Times count from the start of the operation
 """
@@ -43,12 +43,12 @@ class Explanation(dict[str, str]):
         del self[name]
         return hint_target
 
-    def told(self, op: Operation, behind: list[str]) -> list[Any]:
+    def told(self, op: Operation, stale: list[str]) -> list[Any]:
         """The trace so far."""
-        return [self._me, list(op.owners), behind, self._events[:]]
+        return [self._me, list(op.owners), stale, self._events[:]]
 
 
-def told(op: Operation, behind: list[str]) -> list[Any]:
+def told(op: Operation, stale: list[str]) -> list[Any]:
     """The names of the nodes that responded, followed by the trace."""
     assert isinstance(op.waiting, Explanation), "only requests with EXPLAIN have a trace"
-    return [*op.acked, op.waiting.told(op, behind)]
+    return [*op.acked, op.waiting.told(op, stale)]

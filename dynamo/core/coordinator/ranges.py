@@ -39,20 +39,20 @@ from dynamo.core.rows.replica import Replica
 class Listing(Operation):
     """One RANGE request in flight. `acked` has the replicas whose pages count toward R."""
 
-    __slots__ = ("pages", "patience_ms", "r", "ranges", "request", "untried")
+    __slots__ = ("pages", "r", "ranges", "request", "retry_interval_ms", "untried")
 
     request: m.Range
     untried: list[str]  # replicas that have not been asked yet
     pages: list[Page]
-    patience_ms: int
+    retry_interval_ms: int
     r: int
     ranges: Ranges
 
     def on_timeout(self, now_ms: int) -> int:
         missing = [name for name in self.owners if name not in self.acked]
         self.ranges.retry(self, [x for x in missing if self.retry_at_ms.get(x, 0) <= now_ms])
-        self.patience_ms *= 2
-        return now_ms + self.patience_ms
+        self.retry_interval_ms *= 2
+        return now_ms + self.retry_interval_ms
 
     def on_stale_epoch(self, peer: str) -> None:
         self.ranges.retry(self, [peer])
@@ -115,8 +115,10 @@ class Ranges:
             self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
             return
         op.untried = reachable[op.r :]
-        op.patience_ms = max(2, self._operations.wait_per_node_ms(op, self._config.hedge_ms_max, 1))
-        self._operations.add(op, self._cluster.turn.now_ms + op.patience_ms)
+        op.retry_interval_ms = max(
+            2, self._operations.wait_per_node_ms(op, self._config.hedge_ms_max, 1)
+        )
+        self._operations.add(op, self._cluster.turn.now_ms + op.retry_interval_ms)
         for name in reachable[: op.r]:
             self._ask(op, name)
 

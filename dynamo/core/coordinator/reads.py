@@ -61,20 +61,19 @@ from dynamo.core.values.records import CHECKSUM_BYTES, encode_record
 
 P99_STEP_MS = 0.5
 # How long a replica is queried last after a response that did not count.
-BEHIND_MS = 1_000
+UNSYNCED_MS = 1_000
 
 
 class Get(Operation):
     """An in-flight get. `responses` holds each node's object, and `waiting` the pending nodes."""
 
     __slots__ = (
-        "asked_ms",
         "checksum",
+        "fetched_ms",
         "hedged",
+        "is_owner",
         "levels",
         "local",
-        "owner",
-        "patience_ms",
         "pr",
         "r",
         "reads",
@@ -82,6 +81,7 @@ class Get(Operation):
         "repairing",
         "responses",
         "result",
+        "retry_interval_ms",
         "started_ms",
         "untried",
     )
@@ -93,18 +93,18 @@ class Get(Operation):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.owner = True
+        self.is_owner = True
         self.local = b""  # the local object
         self.checksum = b""  # its checksum, or b"" if there is none
         self.responses: dict[str, bytes] = {}
         self.untried: list[str] = []  # the nodes to ask next, best first
         self.hedged = False
-        self.patience_ms = 1  # how long to wait before asking all nodes again
+        self.retry_interval_ms = 1  # how long to wait before asking all nodes again
         self.repairing = False  # the response waits for read repair
         self.repair_due_ms = 0  # the end of that wait
         self.result: dvv.Clock = []
         self.started_ms = 0
-        self.asked_ms = 0  # when the latest FETCH was sent
+        self.fetched_ms = 0  # when the latest FETCH was sent
 
     def wait_for(self, names: list[str]) -> None:
         """Replace the set of nodes being waited for."""
@@ -159,7 +159,7 @@ class Reads:
         self._copy = context.component(LocalCopy)
         self._serving = context.component(Serving)
         self._p99_ms = float(context.config.hedge_ms_max)
-        self._behind: dict[str, int] = {}  # unsynced replica -> when to prefer it again
+        self._unsynced_until: dict[str, int] = {}  # unsynced replica -> when to prefer it again
 
     def start(self, client: Client, request: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a GET or forward it to a replica."""
@@ -188,7 +188,12 @@ class Reads:
             self._coordinate(op)
         else:
             self._forwarding.forward(
-                client, request, skey, deadline_ms, register, lambda attempt: self._ask_fallback(op)
+                client,
+                request,
+                skey,
+                deadline_ms,
+                register,
+                lambda attempt: self._coordinate_as_fallback(op),
             )
 
     def _target_replicas(self, op: Get) -> None:
@@ -207,21 +212,23 @@ class Reads:
             if self._replica.counts_toward_r(op.partition, op.skey, op.local):
                 op.acked.append(self._me)
         else:
-            self._look_at_hints(op)
+            self._read_local_hint(op)
         op.untried = self._detector.in_order(self._table.others(op.partition, self._me))[:]
-        if self._behind:
-            self._put_off(op.untried)
-        self._reach(op)
+        if self._unsynced_until:
+            self._move_unsynced_last(op.untried)
+        self._query_replicas(op)
 
-    def _put_off(self, names: list[str]) -> None:
+    def _move_unsynced_last(self, names: list[str]) -> None:
         """Move replicas to the end if their recent responses did not count."""
         now_ms = self._turn.now_ms
-        self._behind = {name: due for name, due in self._behind.items() if due > now_ms}
-        names.sort(key=self._behind.__contains__)
+        self._unsynced_until = {
+            name: due for name, due in self._unsynced_until.items() if due > now_ms
+        }
+        names.sort(key=self._unsynced_until.__contains__)
 
-    def _look_at_hints(self, op: Get) -> None:
+    def _read_local_hint(self, op: Get) -> None:
         """On a node that does not serve reads for the key, only a hint counts (R4)."""
-        op.owner = False
+        op.is_owner = False
         op.local = self._copy.obj(op.skey, is_owner=False)
         op.checksum = encode_record(op.skey, op.local)[:CHECKSUM_BYTES] if op.local else b""
         if op.local:
@@ -229,18 +236,18 @@ class Reads:
             if op.flags & SLOPPY:
                 op.acked.append(self._me)
 
-    def _ask_fallback(self, op: Get) -> None:
+    def _coordinate_as_fallback(self, op: Get) -> None:
         """Coordinate from hints as a fallback node, because no replica responded."""
         self._target_replicas(op)
         try:
             if self._me in op.owners:  # it has just become a replica
                 self._coordinate(op)
                 return
-            self._look_at_hints(op)
+            self._read_local_hint(op)
             # Replicas come last: they failed to coordinate, but may still return their rows.
             op.untried = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
             op.untried += self._detector.in_order(self._table.others(op.partition, self._me))
-            self._reach(op)
+            self._query_replicas(op)
         except Refused as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
 
@@ -261,18 +268,18 @@ class Reads:
                 self._repaired(op, peer)
         elif op.done:
             del op.waiting[peer]
-            self._leave(op)
+            self._close_if_idle(op)
         elif moved:
             self._restart(op)
         else:
-            self.ask(op, peer)
+            self.fetch(op, peer)
 
     def _restart(self, op: Get) -> None:
         """Restart the read with the replicas that now serve reads."""
         self._stats["gets_restarted"] += 1
         self._operations.close(op)
         self._target_replicas(op)
-        op.owner = True
+        op.is_owner = True
         op.responses = {}
         op.acked = []
         op.waiting.clear()
@@ -282,7 +289,7 @@ class Reads:
         except Refused as refusal:
             self._refuse(op, refusal)
 
-    def _reach(self, op: Get) -> None:
+    def _query_replicas(self, op: Get) -> None:
         """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.untried) < op.r:
@@ -290,7 +297,7 @@ class Reads:
                 name for name in self._routing.fallbacks(op.partition) if name not in op.untried
             ]
         # An unsynced replica, including this node, will be synced soon.
-        own = [self._me] if op.owner else op.acked
+        own = [self._me] if op.is_owner else op.acked
         if len(own) + len(op.untried) < op.r:
             raise unavailable(f"r={op.r}", op.r, len(own) + len(op.untried), own + op.untried)
         if op.pr:
@@ -298,7 +305,7 @@ class Reads:
             if len(up) < op.pr:
                 raise unavailable(f"pr={op.pr}", op.pr, len(up), up)
         op.started_ms = self._turn.now_ms
-        op.patience_ms = self._config.replica_timeout_ms
+        op.retry_interval_ms = self._config.replica_timeout_ms
         missing = op.r - len(op.acked)
         if op.pr:
             # A fallback node counts toward R but not PR. A hint alone must not satisfy a strict
@@ -312,17 +319,17 @@ class Reads:
         targets, op.untried = op.untried[:missing], op.untried[missing:]
         self._operations.add(op, self._turn.now_ms + self._hedge_ms(op))
         for name in targets:
-            self.ask(op, name)
+            self.fetch(op, name)
 
     def _hedge_ms(self, op: Get) -> int:
         slow_ms = min(int(self._p99_ms), self._config.hedge_ms_max)
         return max(2, self._operations.wait_per_node_ms(op, slow_ms, len(op.untried)))
 
-    def ask(self, op: Get, name: str) -> None:
+    def fetch(self, op: Get, name: str) -> None:
         """Request a node's object if its checksum differs from the local one."""
         register = op.register
         op.waiting[name] = ""
-        op.asked_ms = self._turn.now_ms
+        op.fetched_ms = self._turn.now_ms
         left_ms = self._operations.remaining_ms(op)
         self.replies.ahead.append(
             (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.checksum))
@@ -345,20 +352,20 @@ class Reads:
             if not op.hedged:
                 op.hedged = True
                 self._stats["hedged"] += 1
-            self._observe(now_ms - op.started_ms)
-            self.ask(op, op.untried.pop(0))
-        elif not self._look_again(op):
+            self._record_latency(now_ms - op.started_ms)
+            self.fetch(op, op.untried.pop(0))
+        elif not self._recheck_local_row(op):
             if now_ms < (due_ms := self._expected_ms(op)):
                 return due_ms
-            self._ask_beyond(op)
+            self._retry_with_fallbacks(op)
         if op.untried:
             return now_ms + self._hedge_ms(op)
-        op.patience_ms *= 2
-        return now_ms + op.patience_ms // 2
+        op.retry_interval_ms *= 2
+        return now_ms + op.retry_interval_ms // 2
 
     def _expected_ms(self, op: Get) -> int:
         """Return the time before which a distant node's response cannot be considered lost."""
-        return op.due_ms(op.asked_ms, 0, self._detector.round_trip_ms(op.waiting))
+        return op.due_ms(op.fetched_ms, 0, self._detector.round_trip_ms(op.waiting))
 
     def _await_repair(self, op: Get, names: list[str]) -> None:
         op.wait_for(names)
@@ -379,19 +386,19 @@ class Reads:
         self._await_repair(op, self._repair(op, others))
         return True
 
-    def _look_again(self, op: Get) -> bool:
+    def _recheck_local_row(self, op: Get) -> bool:
         """Count the local row if it has become synced, and return whether the read is complete."""
         me, replica, table = self._me, self._replica, self._table
-        if me in op.acked or not op.owner or op.register is not table.registers[op.partition]:
+        if me in op.acked or not op.is_owner or op.register is not table.registers[op.partition]:
             return False
-        held = replica.obj(op.skey)
-        if not replica.counts_toward_r(op.partition, op.skey, held):
+        obj = replica.obj(op.skey)
+        if not replica.counts_toward_r(op.partition, op.skey, obj):
             return False
-        op.responses[me] = held  # `local` is kept, because SAME responses refer to it
+        op.responses[me] = obj  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
-        return self._enough(op)
+        return self._complete_if_quorum(op)
 
-    def _ask_beyond(self, op: Get) -> None:
+    def _retry_with_fallbacks(self, op: Get) -> None:
         # All replicas have been asked. Ask again, because a frame may have been lost or a restarted
         # replica may have synced since, and ask fallback nodes, which may have a hint. The interval
         # doubles each time, to avoid flooding an unresponsive node.
@@ -399,15 +406,15 @@ class Reads:
         responded = [name for name in op.responses if name in op.owners and name not in op.acked]
         for name in dict.fromkeys([*op.waiting, *responded]):
             if name != self._me:
-                self.ask(op, name)
+                self.fetch(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
             op.untried = [
                 name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
             if op.untried:
-                self.ask(op, op.untried.pop(0))
+                self.fetch(op, op.untried.pop(0))
 
-    def _observe(self, took_ms: int) -> None:
+    def _record_latency(self, took_ms: int) -> None:
         # A running p99: up by 0.99 steps when exceeded, down by 0.01 when not.
         if took_ms > self._p99_ms:
             self._p99_ms += 0.99 * P99_STEP_MS
@@ -425,24 +432,24 @@ class Reads:
         op.responses[sender] = op.local if message.status == SAME else message.obj
         if op.done:
             self._repair(op, [sender])
-            self._leave(op)
+            self._close_if_idle(op)
             return
         if message.counts:
             op.acked.append(sender)
         elif sender in op.owners:
-            self._behind[sender] = self._turn.now_ms + BEHIND_MS
-        if not self._enough(op) and not op.waiting:
-            self._ask_last(op)
+            self._unsynced_until[sender] = self._turn.now_ms + UNSYNCED_MS
+        if not self._complete_if_quorum(op) and not op.waiting:
+            self._fetch_next_or_reject(op)
 
-    def _enough(self, op: Get) -> bool:
+    def _complete_if_quorum(self, op: Get) -> bool:
         """Complete the read if R and PR are met, and return whether they are."""
         if len(op.acked) < op.r or (op.pr and sum(name in op.owners for name in op.acked) < op.pr):
             return False
-        self._observe(self._turn.now_ms - op.started_ms)
+        self._record_latency(self._turn.now_ms - op.started_ms)
         self._complete(op)
         return True
 
-    def _ask_last(self, op: Get) -> None:
+    def _fetch_next_or_reject(self, op: Get) -> None:
         """Ask the next node or reject the read, after too few of the responses counted.
 
         A read is rejected only if the reachable replicas can never satisfy it; an unsynced replica
@@ -454,7 +461,7 @@ class Reads:
                 name for name in self._routing.fallbacks(op.partition) if name not in op.responses
             ]
         if op.untried:
-            self.ask(op, op.untried.pop(0))
+            self.fetch(op, op.untried.pop(0))
             return
         usable = self._detector.usable
         if sum(name == self._me or usable(name) for name in op.owners) >= max(op.r, op.pr):
@@ -468,11 +475,11 @@ class Reads:
         if not differing:
             op.result = dvv.decode(local)
             self.respond(op)
-            self._leave(op)
+            self._close_if_idle(op)
             return
         self._merge(op, differing)
-        several = len(self._visibility.shown(op.result)) > 1
-        if (several or op.flags & REPAIR_FIRST) and op.open:
+        has_siblings = len(self._visibility.shown(op.result)) > 1
+        if (has_siblings or op.flags & REPAIR_FIRST) and op.open:
             stale = self._repair(op, list(op.responses))
             if stale:
                 self._stats["repairs_awaited"] += 1
@@ -484,14 +491,14 @@ class Reads:
         else:
             self.respond(op)
             self._repair(op, list(op.responses))
-        self._leave(op)
+        self._close_if_idle(op)
 
     def _merge(self, op: Get, differing: list[str]) -> None:
         op.step = self._turn.step
         clock = dvv.decode(op.local)
         for name in differing:
             clock = dvv.merge(clock, dvv.decode(op.responses[name]))
-        if op.owner:
+        if op.is_owner:
             op.local = self._replica.merge(op.partition, op.skey, dvv.encode(clock))
             op.responses[self._me] = op.local
             clock = dvv.decode(op.local)
@@ -500,7 +507,7 @@ class Reads:
             op.local = dvv.encode(clock)
         op.result = clock
 
-    def _leave(self, op: Get) -> None:
+    def _close_if_idle(self, op: Get) -> None:
         # Nodes that have not responded yet may still need read repair.
         if not op.waiting:
             self._operations.close(op)
@@ -562,14 +569,14 @@ class Reads:
             # their replacements must be included, or the key would appear to be missing (I6).
             self._stats["gets_overtaken"] += 1
             op.step = self._turn.step
-            now = self._copy.obj(op.skey, op.owner)
-            op.result = dvv.merge(op.result, dvv.decode(now))
+            current = self._copy.obj(op.skey, op.is_owner)
+            op.result = dvv.merge(op.result, dvv.decode(current))
         shown = self._visibility.told(op.result, op.last_write_wins)
         values = as_values(shown)
         responded = op.acked[:]
         if op.flags & EXPLAIN:
-            behind = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
-            responded = explanations.told(op, behind)
+            stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
+            responded = explanations.told(op, stale)
         self.replies.reply(
             op.client,
             m.GetOk(

@@ -219,13 +219,13 @@ def blank_owner_counts(patcher: Patcher) -> None:
 @bug("R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY))
 def first_answer_decides(patcher: Patcher) -> None:
     """A read returns after the first response, regardless of R."""
-    real = Reads._reach
+    real = Reads._query_replicas
 
     def reach(self: Reads, op: Get) -> None:
         op.r, op.pr = 1, min(op.pr, 1)
         real(self, op)
 
-    patcher.set(Reads, "_reach", reach)
+    patcher.set(Reads, "_query_replicas", reach)
 
 
 @bug("a put may overtake a get", "I6", "I1", near=RACES)
