@@ -236,7 +236,7 @@ def _visible_values(
             x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)
         ]
     is_newest = properties_of(settings.properties, full).conflicts == NEWEST
-    return (newest.shown if is_newest else dvv.live)(clock, at_ms, superseded_ids)
+    return (newest.visible_values if is_newest else dvv.live)(clock, at_ms, superseded_ids)
 
 
 def _rows(

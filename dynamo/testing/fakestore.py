@@ -22,7 +22,7 @@ from dynamo.core.cluster import buckets
 from dynamo.core.cluster.items import NEWEST, Properties
 from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
-from dynamo.core.coordinator.requests import Refused, as_values
+from dynamo.core.coordinator.requests import Refused, response_values
 from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.context import seal, unseal
@@ -107,7 +107,7 @@ class FakeStore:
         context = seal(_SECRET, key, clock)
         shown = self._live(key, clock, wall_ms)
         identical = int(dvv.are_identical(shown))
-        return m.GetOk(0, context, as_values(shown), list(NAMES[:count]), identical=identical)
+        return m.GetOk(0, context, response_values(shown), list(NAMES[:count]), identical=identical)
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
@@ -160,7 +160,7 @@ class FakeStore:
             raise Refusal(error.code, error.text) from None
         if context is None:
             identical = int(dvv.are_identical(visible))
-            return m.Conflict(0, seal(_SECRET, key, clock), as_values(visible), identical)
+            return m.Conflict(0, seal(_SECRET, key, clock), response_values(visible), identical)
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)
         clock = _put(clock, context, value)
@@ -185,7 +185,7 @@ class FakeStore:
         return m.PutOk(
             0,
             seal(_SECRET, key, clock),
-            [] if alone else as_values(live),
+            [] if alone else response_values(live),
             acked,
             [],
             b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
@@ -209,7 +209,7 @@ class FakeStore:
 
     def _live(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
         """Return the values that are visible to a reader."""
-        return (newest.shown if self._keeps_newest(key) else dvv.live)(clock, wall_ms)
+        return (newest.visible_values if self._keeps_newest(key) else dvv.live)(clock, wall_ms)
 
     def _covered(
         self, mode: int, flags: int, clock: dvv.Clock, given: dvv.Context, wall_ms: int

@@ -224,7 +224,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
     assert [payload for _, payload in hand.replies[-1].values] == [b"3", b"2"]
     assert hand.read(hand.owners()[1]) == ["2", "3"]
 
-    monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0)[:1])
+    monkeypatch.setattr(Visibility, "live_values", lambda self, clock: dvv.live(clock, 0)[:1])
     monkeypatch.setattr(Fanout, "_respond", answer_without_siblings)
     hand = sibling_beside_the_answer()
     monkeypatch.undo()
@@ -233,7 +233,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
 
 def answer_without_siblings(self, op) -> None:
     op.done = True
-    context = self._visibility.sealed(op.key, op.clock)
+    context = self._visibility.seal_context(op.key, op.clock)
     self.replies.reply(op.client, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
 
 
@@ -264,7 +264,7 @@ def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
 
     monkeypatch.setattr(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
-    monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0))
+    monkeypatch.setattr(Visibility, "live_values", lambda self, clock: dvv.live(clock, 0))
     hand = retried_put()
     hand.settle()
     assert hand.read(hand.owners()[reader]) == ["x", "y"]

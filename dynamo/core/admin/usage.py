@@ -102,6 +102,8 @@ class Usage:
                 full = skey_key(skey)
                 if matches(full, match) and intact(skey, record):
                     clock = dvv.decode(record[CHECKSUM_BYTES:])
-                    if live := self._visibility.told(clock, self._visibility.keeps_newest(full)):
+                    if live := self._visibility.visible_values(
+                        clock, self._visibility.is_last_write_wins(full)
+                    ):
                         yield LiveKey(full, len(skey) + len(record), len(live))
             page["cursors"][str(partition)] = ""

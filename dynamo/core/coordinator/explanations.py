@@ -43,12 +43,12 @@ class Explanation(dict[str, str]):
         del self[name]
         return hint_target
 
-    def told(self, op: Operation, stale: list[str]) -> list[Any]:
+    def trace(self, op: Operation, stale: list[str]) -> list[Any]:
         """The trace so far."""
         return [self._me, list(op.owners), stale, self._events[:]]
 
 
-def told(op: Operation, stale: list[str]) -> list[Any]:
+def acked_with_trace(op: Operation, stale: list[str]) -> list[Any]:
     """The names of the nodes that responded, followed by the trace."""
     assert isinstance(op.waiting, Explanation), "only requests with EXPLAIN have a trace"
-    return [*op.acked, op.waiting.told(op, stale)]
+    return [*op.acked, op.waiting.trace(op, stale)]

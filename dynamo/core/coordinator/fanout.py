@@ -55,7 +55,7 @@ from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Operations, Refused, as_values
+from dynamo.core.coordinator.requests import Operations, Refused, response_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.identity import PREFIX_BYTES
@@ -371,19 +371,19 @@ class Fanout:
 
     def _respond(self, op: Put) -> None:
         op.done = True
-        shown = self._visibility.shown(op.clock) if op.update is None else []
-        if shown and (len(shown) > 1 or shown[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
-            values = as_values(shown)
+        visible = self._visibility.live_values(op.clock) if op.update is None else []
+        if visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
+            values = response_values(visible)
             covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}
             own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own_context = [], b""
-        acked = explanations.told(op, []) if op.flags & EXPLAIN else op.acked[:]
+        acked = explanations.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
         self.replies.reply(
             op.client,
             m.PutOk(
                 op.client_req,
-                self._visibility.sealed(op.key, op.clock),
+                self._visibility.seal_context(op.key, op.clock),
                 values,
                 acked,
                 op.fallbacks[:],

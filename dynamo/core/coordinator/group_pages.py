@@ -54,7 +54,9 @@ class GroupPages:
             key, live, before = skey[len(head) :], False, size
             for _, space, record in same:
                 size += len(record)
-                live = live or (space != CORRUPT and self._scanning.shows(skey, space, record))
+                live = live or (
+                    space != CORRUPT and self._scanning.has_live_value(skey, space, record)
+                )
             if live or skey in self._replica.missing:
                 keys.append(key)
                 listed += len(key)

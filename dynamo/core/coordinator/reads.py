@@ -47,8 +47,8 @@ from dynamo.core.coordinator.requests import (
     Operation,
     Operations,
     Refused,
-    as_values,
     check_levels,
+    response_values,
     unavailable,
 )
 from dynamo.core.coordinator.routing import Routing
@@ -177,7 +177,7 @@ class Reads:
         owners = self._table.owners(partition)
         op = Get(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
-        op.last_write_wins = self._visibility.keeps_newest(key)
+        op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
             check_levels(register, r=r, pr=pr)
         op.levels = (r, pr)
@@ -379,7 +379,7 @@ class Reads:
         client could see a false sibling of its own write.
         """
         others = [name for name in op.untried if name in op.owners]
-        if not others or len(self._visibility.shown(op.result)) < 2:
+        if not others or len(self._visibility.live_values(op.result)) < 2:
             return False
         self._stats["repairs_of_others"] += 1
         op.untried = []
@@ -478,7 +478,7 @@ class Reads:
             self._close_if_idle(op)
             return
         self._merge(op, differing)
-        has_siblings = len(self._visibility.shown(op.result)) > 1
+        has_siblings = len(self._visibility.live_values(op.result)) > 1
         if (has_siblings or op.flags & REPAIR_FIRST) and op.open:
             stale = self._repair(op, list(op.responses))
             if stale:
@@ -571,20 +571,20 @@ class Reads:
             op.step = self._turn.step
             current = self._copy.obj(op.skey, op.is_owner)
             op.result = dvv.merge(op.result, dvv.decode(current))
-        shown = self._visibility.told(op.result, op.last_write_wins)
-        values = as_values(shown)
+        visible = self._visibility.visible_values(op.result, op.last_write_wins)
+        values = response_values(visible)
         responded = op.acked[:]
         if op.flags & EXPLAIN:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
-            responded = explanations.told(op, stale)
+            responded = explanations.acked_with_trace(op, stale)
         self.replies.reply(
             op.client,
             m.GetOk(
                 op.client_req,
-                self._visibility.sealed(op.key, op.result),
+                self._visibility.seal_context(op.key, op.result),
                 values,
                 responded,
-                identical=int(dvv.are_identical(shown)),
+                identical=int(dvv.are_identical(visible)),
             ),
             op.step,
         )

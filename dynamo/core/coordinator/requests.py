@@ -214,11 +214,11 @@ def check_levels(register: Ownership, **levels: int) -> None:
             raise Refused(INVALID, f"{name}={requested} is not a valid consistency level")
 
 
-def as_values(shown: list[dvv.Value]) -> list[list[Any]]:
+def response_values(visible: list[dvv.Value]) -> list[list[Any]]:
     """Convert values to their format in responses."""
     return [
         [stamp_ms, payload, ends_ms] if ends_ms else [stamp_ms, payload]
-        for _, _, stamp_ms, ends_ms, payload in shown
+        for _, _, stamp_ms, ends_ms, payload in visible
     ]
 
 

@@ -149,7 +149,7 @@ class Scanning:
                 if (
                     not named
                     and groups.matches(key, request.match)
-                    and self.shows(skey, space, record)
+                    and self.has_live_value(skey, space, record)
                 ):
                     keys.append(key)
                     key_bytes += len(key)
@@ -172,7 +172,7 @@ class Scanning:
 
         return merge(tagged(OBJECTS), tagged(HINTS))
 
-    def shows(self, skey: bytes, space: int, record: bytes) -> bool:
+    def has_live_value(self, skey: bytes, space: int, record: bytes) -> bool:
         """Whether a reader of this row alone would see a value."""
         if space == HINTS:
             obj = self._hints.peek(skey)
@@ -180,7 +180,7 @@ class Scanning:
             obj = record[CHECKSUM_BYTES:]
         else:
             obj = self._replica.obj(skey)  # quarantines the record
-        return bool(obj) and bool(self._visibility.shown(dvv.decode(obj)))
+        return bool(obj) and bool(self._visibility.live_values(dvv.decode(obj)))
 
     def _stamp(self, partition: int) -> int:
         """Encode the epoch and replica count of a page, or return 0 if it does not count.

@@ -33,7 +33,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, as_values
+from dynamo.core.coordinator.requests import Client, response_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import resolve_level
@@ -156,10 +156,12 @@ class Serving:
         identical = 0
         if not request.flags & BRIEF:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
-            context = self._visibility.sealed(request.key, clock)
-            shown = self._visibility.told(clock, self._visibility.keeps_newest(request.key))
-            values = as_values(shown)
-            identical = 1 if len(shown) > 1 and dvv.are_identical(shown) else 0
+            context = self._visibility.seal_context(request.key, clock)
+            visible = self._visibility.visible_values(
+                clock, self._visibility.is_last_write_wins(request.key)
+            )
+            values = response_values(visible)
+            identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
         checksum = record[:CHECKSUM_BYTES]
         self._replies.reply(
             client, m.GetOk(request.req, context, values, [self._me], part, checksum, identical)

@@ -58,7 +58,7 @@ class Update:
         "_first_result",
         "_inputs",
         "_ops",
-        "_shown",
+        "_visible_values",
         "kind",
         "repeatable",
         "size_max",
@@ -66,7 +66,7 @@ class Update:
 
     def __init__(
         self, payload: bytes, context: dvv.Context, size_max: int,
-        shown: Callable[[dvv.Clock], list[dvv.Value]],
+        visible_values: Callable[[dvv.Clock], list[dvv.Value]],
     ) -> None:  # fmt: skip
         try:
             self.kind, self._ops = _unpack(payload)
@@ -79,7 +79,7 @@ class Update:
             raise Refused(INVALID, "an update of an unknown type")
         self._first_result = b""  # the payload of the first application
         self._context = context  # what the client has seen; used only by removes
-        self._shown = shown
+        self._visible_values = visible_values
         self._inputs: dict[bytes, None] = {}
         self._base = packed.empty(self.kind)
         self.size_max = size_max
@@ -90,7 +90,7 @@ class Update:
         It is called again if a rollback requires a new dot. The row then contains the first result
         under a reused dot, so that result is ignored and its inputs are kept.
         """
-        for _, flags, _, _, payload in self._shown(clock):
+        for _, flags, _, _, payload in self._visible_values(clock):
             if not flags & dvv.MERGES:
                 raise Refused(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
@@ -155,11 +155,11 @@ def check_plain(payload: bytes, flags: int) -> int:
     return dvv.MERGES
 
 
-def refuse_plain(value: dvv.Value, shown: list[dvv.Value]) -> None:
+def refuse_plain(value: dvv.Value, visible: list[dvv.Value]) -> None:
     """Reject a plain value for a key that holds only CRDTs, which it would silently replace."""
     plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.MERGES)
-    if plain and shown and all(other[dvv.FLAGS] & dvv.MERGES for other in shown):
-        kind = NAMES[convergent.kind_of(shown[0][dvv.PAYLOAD])]
+    if plain and visible and all(other[dvv.FLAGS] & dvv.MERGES for other in visible):
+        kind = NAMES[convergent.kind_of(visible[0][dvv.PAYLOAD])]
         raise Refused(
             WRONG_TYPE,
             f"the key holds a {kind}, which a plain value cannot replace: delete it first",

@@ -9,7 +9,7 @@ from dynamo.core.cluster.items import NEWEST
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal
-from dynamo.core.values.newest import shown as last_write
+from dynamo.core.values.newest import visible_values as last_write
 
 
 class Visibility:
@@ -21,21 +21,21 @@ class Visibility:
         self._replica = context.component(Replica)
         self.secret = secret
 
-    def keeps_newest(self, key: bytes) -> bool:
+    def is_last_write_wins(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""
         properties = self._cluster.properties
         return properties_of(properties, key).conflicts == NEWEST if properties else False
 
-    def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
+    def live_values(self, clock: dvv.Clock) -> list[dvv.Value]:
         """The values of a clock that are currently live."""
         return dvv.live(clock, self._turn.wall_ms, self._replica.superseded_ids)
 
-    def told(self, clock: dvv.Clock, newest: bool) -> list[dvv.Value]:
-        """The live values, reduced to the last write if `newest` is set."""
-        if newest:
+    def visible_values(self, clock: dvv.Clock, last_write_wins: bool) -> list[dvv.Value]:
+        """The live values, reduced to the last write if `last_write_wins` is set."""
+        if last_write_wins:
             return last_write(clock, self._turn.wall_ms, self._replica.superseded_ids)
-        return self.shown(clock)
+        return self.live_values(clock)
 
-    def sealed(self, key: bytes, clock: dvv.Clock) -> bytes:
+    def seal_context(self, key: bytes, clock: dvv.Clock) -> bytes:
         """The context that goes with everything in `clock`."""
         return seal(self.secret, key, clock)

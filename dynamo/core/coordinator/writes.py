@@ -74,8 +74,8 @@ from dynamo.core.coordinator.requests import (
     Client,
     Operations,
     Refused,
-    as_values,
     check_levels,
+    response_values,
     unavailable,
 )
 from dynamo.core.coordinator.routing import Routing
@@ -218,7 +218,7 @@ class Writes:
         op = Put(client, request.req, key, skey, register, (), deadline_ms, flags, len(payload))
         op.stage = self
         op.mode = mode
-        op.last_write_wins = self._visibility.keeps_newest(key)
+        op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
             op.context = (
                 unseal(self._visibility.secret, key, request.context) if request.context else {}
@@ -235,8 +235,10 @@ class Writes:
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:
                 raise Refused(INVALID, "a CRDT update must use causal mode and cannot be a delete")
-            shown = partial(self._visibility.told, newest=op.last_write_wins)
-            op.update = Update(payload, op.context, config.value_bytes_max, shown)
+            visible_values = partial(
+                self._visibility.visible_values, last_write_wins=op.last_write_wins
+            )
+            op.update = Update(payload, op.context, config.value_bytes_max, visible_values)
             op.at_most_once = not op.update.repeatable
         elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
             op.update = Backdated(op.context, request.stamp_ms)
@@ -473,18 +475,18 @@ class Writes:
         if clock and not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
                 return op.context
-            refuse_plain(op.value, self._visibility.told(clock, op.last_write_wins))
+            refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
         if op.mode == CAUSAL or not clock or self._is_applied(op, clock):
             return self._context_to_supersede(op, clock)
         if op.last_write_wins and not op.flags & IF_SAME:
             return op.context
         if op.mode == BLIND:
-            shown = self._visibility.shown(clock)
-            if len(shown) >= self._config.siblings_max:
+            visible = self._visibility.live_values(clock)
+            if len(visible) >= self._config.siblings_max:
                 self._stats["siblings_refused"] += 1
                 raise Refused(
                     TOO_MANY_SIBLINGS,
-                    f"the key has {len(shown)} concurrent values: read them, and put one value "
+                    f"the key has {len(visible)} concurrent values: read them, and put one value "
                     "with the context of that read",
                 )
             return {}
@@ -493,11 +495,13 @@ class Writes:
             return self._context_to_supersede(op, clock)
         self._stats["conflicts"] += 1
         op.done = True
-        shown = self._visibility.told(clock, op.last_write_wins)
-        values, identical = as_values(shown), int(dvv.are_identical(shown))
+        visible = self._visibility.visible_values(clock, op.last_write_wins)
+        values, identical = response_values(visible), int(dvv.are_identical(visible))
         self.replies.reply(
             op.client,
-            m.Conflict(op.client_req, self._visibility.sealed(op.key, clock), values, identical),
+            m.Conflict(
+                op.client_req, self._visibility.seal_context(op.key, clock), values, identical
+            ),
         )
         return None
 
@@ -513,7 +517,7 @@ class Writes:
 
     def _set_expiry(self, op: Put, clock: dvv.Clock) -> None:
         visible = (
-            self._visibility.told(clock, op.last_write_wins)
+            self._visibility.visible_values(clock, op.last_write_wins)
             if op.flags & (KEEP_TTL | UPDATE)
             else []
         )

@@ -470,7 +470,7 @@ class TombstoneGC:
         record = self._replica.record(skey)
         if not record or record[:CHECKSUM_BYTES] != check:
             return False
-        return not self._visibility.shown(dvv.decode(record[CHECKSUM_BYTES:]))
+        return not self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
 
     def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.take(f"c/{partition}", [mark])  # Y5

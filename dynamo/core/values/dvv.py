@@ -291,12 +291,12 @@ def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[V
     if len(values) == 1:  # the common case
         _, flags, _, expires_ms, _ = values[0]
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values
-    shown: dict[bytes | Value, Value] = {}
+    by_put: dict[bytes | Value, Value] = {}
     for value in not_superseded(values, superseded):
         if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
-        shown.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
-    visible = list(shown.values())
+        by_put.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
+    visible = list(by_put.values())
     if len(visible) > 1:
         visible.sort(key=by_age)
     return visible

@@ -29,7 +29,9 @@ from dynamo.core.values import dvv
 from dynamo.core.values.convergent import both
 
 
-def shown(clock: dvv.Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[dvv.Value]:
+def visible_values(
+    clock: dvv.Clock, wall_ms: int, superseded: Iterable[bytes] = ()
+) -> list[dvv.Value]:
     """Return the values visible to a reader. The arguments are as for `dvv.live`."""
     visible = dvv.live(clock, wall_ms, superseded)
     candidates = dvv.not_superseded(dvv.values_of(clock), superseded)

@@ -140,7 +140,9 @@ def contexts_not_checked(patcher: Patcher) -> None:
 def expired_shown(patcher: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
     patcher.set(
-        Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.superseded_ids)
+        Visibility,
+        "live_values",
+        lambda self, clock: dvv.live(clock, 0, self._replica.superseded_ids),
     )
 
 

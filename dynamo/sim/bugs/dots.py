@@ -196,13 +196,13 @@ def siblings_kept_from_the_writer(patcher: Patcher) -> None:
 @bug("D4", "I6", "I1", near=RACES)
 def context_newer_than_its_values(patcher: Patcher) -> None:
     """A read returns its values with the context of a newer version of the row."""
-    real = Visibility.sealed
+    real = Visibility.seal_context
 
     def sealed(self: Visibility, key: bytes, clock: dvv.Clock) -> bytes:
         now = dvv.decode(self._replica.obj(ring.storage_key(key, self._cluster.table.partitions)))
         return real(self, key, dvv.merge(clock, now))
 
-    patcher.set(Visibility, "sealed", sealed)
+    patcher.set(Visibility, "seal_context", sealed)
 
 
 @bug("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
@@ -217,8 +217,8 @@ def nothing_superseded(patcher: Patcher) -> None:
 @bug("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
 def last_write_wins(patcher: Patcher) -> None:
     """A read returns only the latest sibling, with a context that covers them all."""
-    real = Visibility.shown
-    patcher.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
+    real = Visibility.live_values
+    patcher.set(Visibility, "live_values", lambda self, clock: real(self, clock)[:1])
 
 
 @bug("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)

@@ -70,4 +70,4 @@ def ids_compared_and_not_dots(patcher: Patcher) -> None:
 def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
     patcher.set(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
-    patcher.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))
+    patcher.set(Visibility, "live_values", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

@@ -92,4 +92,6 @@ def inner_maps_not_merged(patcher: Patcher) -> None:
 )
 def last_write_among_others(patcher: Patcher) -> None:
     """A last-write-wins bucket returns all siblings."""
-    patcher.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))
+    patcher.set(
+        Visibility, "visible_values", lambda self, clock, last_write_wins: self.live_values(clock)
+    )

@@ -218,7 +218,7 @@ class Observers:
                 or (record and not intact(skey, record))
             ):
                 continue
-            live = node.visibility.shown(dvv.decode(record[CHECKSUM_BYTES:]))
+            live = node.visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
             overdue = sorted(filter(self._is_overdue, live), key=itemgetter(dvv.EXPIRES_MS))
             for count in range(len(overdue) + 1):
                 shown = [value for value in live if value not in overdue[:count]]

@@ -291,11 +291,13 @@ def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():
     count = encode(State(COUNTER))
     values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.MERGES, 9, 0, count)]
     clock: dvv.Clock = [(bytes([i]) * 12, 1, [value]) for i, value in enumerate(values)]
-    assert newest.shown(clock, 10) == [values[1]]
+    assert newest.visible_values(clock, 10) == [values[1]]
     expired = (b"3" * 16, 0, 10, 11, b"short")
     clock.append((b"\x03" * 12, 1, [expired]))
-    assert newest.shown(clock, 10) == [expired]
-    assert newest.shown(clock, 11) == [], "older values stay hidden after the last write expires"
+    assert newest.visible_values(clock, 10) == [expired]
+    assert newest.visible_values(clock, 11) == [], (
+        "older values stay hidden after the last write expires"
+    )
 
 
 # --- clients --------------------------------------------------------------------------------------
