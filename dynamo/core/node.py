@@ -71,7 +71,7 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.group_pages import GroupPages
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.pacing import Pacer
+from dynamo.core.coordinator.pacing import CrdtPacer
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.relay import Relay
@@ -195,7 +195,7 @@ class Node:
         self.fanout = context.add(Fanout(context))
         self.writes = context.add(Writes(context))
         self.reads = context.add(Reads(context))
-        context.add(Pacer(context))
+        context.add(CrdtPacer(context))
         self.dispatch = context.add(Dispatch(context))
         self.relay = context.add(Relay(context))
         self.scanning = context.add(Scanning(context))

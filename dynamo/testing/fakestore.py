@@ -22,8 +22,8 @@ from dynamo.core.cluster import buckets
 from dynamo.core.cluster.items import NEWEST, Properties
 from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
-from dynamo.core.coordinator.requests import Refused, response_values
-from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
+from dynamo.core.coordinator.requests import Rejected, response_values
+from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import with_expiry
@@ -156,7 +156,7 @@ class FakeStore:
             else:
                 context = builder.prepare(clock)
                 value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
-        except Refused as error:
+        except Rejected as error:
             raise Refusal(error.code, error.text) from None
         if context is None:
             identical = int(dvv.are_identical(visible))
@@ -201,7 +201,7 @@ class FakeStore:
         """Return the value builder for a CRDT update or a last-write-wins put, else None."""
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
-            return Update(payload, given, CONFIG.value_bytes_max, show)
+            return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
         return newest.Latest(given, first=True) if self._keeps_newest(key) else None
 
     def _keeps_newest(self, key: bytes) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.visibility import Visibility
@@ -433,7 +433,7 @@ def test_duplicated_acknowledgement_counts_once_toward_w(monkeypatch):
             op.waiting[sender] = ""
 
     monkeypatch.setattr(Fanout, "on_replicate_ok", count_each)
-    monkeypatch.setattr(Put, "count_ack", count_names)
+    monkeypatch.setattr(PutOperation, "count_ack", count_names)
     with pytest.raises(AssertionError, match="C2"):
         strict_put()
 
@@ -673,7 +673,7 @@ def test_replica_and_its_fallback_count_once(monkeypatch):
     """C2 regression: W=3 was met by two disks, one of them counted twice."""
     hand, answer = counted_twice()
     assert answer is None
-    monkeypatch.setattr(Put, "count_ack", count_names)
+    monkeypatch.setattr(PutOperation, "count_ack", count_names)
     hand, answer = counted_twice()
     assert len(answer.acked) == 3
 

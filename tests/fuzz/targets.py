@@ -23,8 +23,8 @@ from dynamo.client.errors import CodecError, ConfigurationError
 from dynamo.client.options import parse_url
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator.requests import Refused
-from dynamo.core.coordinator.updates import Update
+from dynamo.core.coordinator.requests import Rejected
+from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.values import convergent, dvv
 from dynamo.core.values.context import peek
 from dynamo.server.config import ConfigError, load
@@ -136,10 +136,10 @@ def _is_update(message: m.Message) -> bool:
 def update(data: bytes) -> bool:
     held = _held()
     try:
-        found = Update(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
+        found = CrdtUpdate(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
         found.prepare(held[found.kind % len(held)])
         found.build((bytes(16), dvv.MERGES, 0, 0, data), b"a" * 12, 99)
-    except Refused:
+    except Rejected:
         return False
     return True
 

@@ -20,10 +20,10 @@ from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import GROUPS, SINCE
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Table
 from dynamo.core.coordinator.forwarding import FORWARDED
-from dynamo.core.coordinator.pacing import Pacer
+from dynamo.core.coordinator.pacing import CrdtPacer
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, Operations, Refused
+from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.values.convergent import CONVERGENT
@@ -45,7 +45,7 @@ class Dispatch:
         self._gossip = context.component(Gossip)
         self._writes = context.component(Writes)
         self._reads = context.component(Reads)
-        self._pacer = context.component(Pacer)
+        self._pacer = context.component(CrdtPacer)
         self._releases = self._gossip.releases
 
     def on_request(self, client: Client, request: m.Put | m.Get, sent_at_ms: int) -> None:
@@ -78,7 +78,7 @@ class Dispatch:
             return
         try:
             if self._cluster.closed is not None:
-                raise Refused(*self._cluster.closed)
+                raise Rejected(*self._cluster.closed)
             self._admit(request.key)
             if (
                 isinstance(request, m.Put)
@@ -92,37 +92,37 @@ class Dispatch:
                 request = self._with_bucket_defaults(request)
             if isinstance(request, m.Put):
                 if request.ttl_ms and (why := self._releases.forbid_end(request)):
-                    raise Refused(INVALID, why)
+                    raise Rejected(INVALID, why)
                 self._writes.start(client, request, deadline_ms, forwarded)
             else:
                 self._reads.start(client, request, deadline_ms, forwarded)
-        except Refused as refusal:
+        except Rejected as refusal:
             self._stats["refused"] += 1
             self._replies.fail(
                 client, request.req, refusal.code, refusal.text, refusal.required, refusal.received
             )
 
     def check_load(self) -> None:
-        """Raise `Refused` if this node has too many operations in flight."""
+        """Raise `Rejected` if this node has too many operations in flight."""
         config, pending = self._config, len(self._operations.pending)
         if (
             pending >= config.pending_ops_max
             or self._operations.bytes_held >= config.pending_bytes_max
         ):
             self._stats["overloaded"] += 1
-            raise Refused(OVERLOADED, f"{self._me} has {pending} operations in flight")
+            raise Rejected(OVERLOADED, f"{self._me} has {pending} operations in flight")
 
     def check_groups(self) -> None:
-        """Raise `Refused` unless every member supports groups."""
+        """Raise `Rejected` unless every member supports groups."""
         if self._turn.grouped:
             return
         if why := self._releases.lack(GROUPS, "a key group"):
-            raise Refused(INVALID, why)
+            raise Rejected(INVALID, why)
         if unknown := self._releases.unreported():
             reachable = [name for name in unknown if self._routing.detector.usable(name)]
             self._gossip.hurry(reachable)
             self._turn.awake = True
-            raise Refused(
+            raise Rejected(
                 m.NOT_READY if reachable == unknown else m.UNAVAILABLE,
                 f"a key group needs {SINCE[GROUPS]} or later on every node, and {self._me} does "
                 f"not know the version of {', '.join(unknown)}: start or remove any that are down",
@@ -136,12 +136,12 @@ class Dispatch:
         try:
             size = len(ring.split_key(key)[1])
         except ValueError as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Rejected(INVALID, str(error)) from None
         if not key[0]:
             self.check_groups()
             size = groups.key_bytes(key)
         if size > config.key_bytes_max:
-            raise Refused(
+            raise Rejected(
                 KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
@@ -152,6 +152,6 @@ class Dispatch:
             return request
         why = mismatch(properties, request)
         if why:
-            raise Refused(WRONG_TYPE, why)
+            raise Rejected(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
         return completed(properties, request, len(self._table.registers[partition].cur))

@@ -18,7 +18,7 @@ from dynamo.core.base.turn import Turn
 from dynamo.core.coordinator.requests import Operation
 
 
-class Explanation(dict[str, str]):
+class RequestTrace(dict[str, str]):
     """An `Operation.waiting` dict that records each request and response."""
 
     __slots__ = ("_began_ms", "_events", "_me", "_turn")
@@ -50,5 +50,5 @@ class Explanation(dict[str, str]):
 
 def acked_with_trace(op: Operation, stale: list[str]) -> list[Any]:
     """The names of the nodes that responded, followed by the trace."""
-    assert isinstance(op.waiting, Explanation), "only requests with EXPLAIN have a trace"
+    assert isinstance(op.waiting, RequestTrace), "only requests with EXPLAIN have a trace"
     return [*op.acked, op.waiting.trace(op, stale)]

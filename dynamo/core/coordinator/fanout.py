@@ -53,9 +53,9 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Operations, Refused, response_values
+from dynamo.core.coordinator.requests import Operations, Rejected, response_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.identity import PREFIX_BYTES
@@ -82,13 +82,13 @@ class Fanout:
         self._table = context.component(Table)
         self.copy = context.component(LocalCopy)
 
-    def begin(self, op: Put) -> None:
+    def begin(self, op: PutOperation) -> None:
         """Start replicating a put that was just stored locally."""
         op.stage = self
         self.replicate(op)
         self.progress(op)
 
-    def replicate(self, op: Put) -> None:
+    def replicate(self, op: PutOperation) -> None:
         """Send the object to every other replica, or to its fallback node."""
         me = self._me
         if op.flags & DURABLE:
@@ -118,13 +118,13 @@ class Fanout:
         if missing:
             self.send_hints(op, missing, self._replicas_can_meet_w(op))
 
-    def _due_ms(self, op: Put, name: str) -> int:
+    def _due_ms(self, op: PutOperation, name: str) -> int:
         """Return when a REPLICATE that is sent to this node now times out."""
         round_trip_ms = self._detector.round_trip_ms([name])
         return op.due_ms(self._turn.now_ms, self._config.replica_timeout_ms, round_trip_ms)
 
     @staticmethod
-    def _replicas_can_meet_w(op: Put) -> bool:
+    def _replicas_can_meet_w(op: PutOperation) -> bool:
         """Whether the replicas asked so far can meet W, which makes hints optional.
 
         W is never met yet when a hint is sent. If that alone made it required, no limit would ever
@@ -133,14 +133,14 @@ class Fanout:
         contacted = [name for name, hint_target in op.waiting.items() if not hint_target]
         return op.quorum.is_met_by(op.acked_by.keys() | contacted)
 
-    def send(self, op: Put, name: str, hint_target: str, optional: bool = False) -> None:
+    def send(self, op: PutOperation, name: str, hint_target: str, optional: bool = False) -> None:
         """Send the object to a replica, or as a hint for `hint_target`."""
         op.waiting[name] = hint_target
         op.contacted[name] = None
         op.retry_at_ms[hint_target or name] = self._due_ms(op, name)
         self.replies.ahead.append((name, self._message(op, hint_target, optional)))
 
-    def _message(self, op: Put, hint_target: str, optional: bool = False) -> m.Replicate:
+    def _message(self, op: PutOperation, hint_target: str, optional: bool = False) -> m.Replicate:
         register, needed = op.register, not (op.done or optional)
         return m.Replicate(
             op.req,
@@ -156,13 +156,13 @@ class Fanout:
             op.obj,
         )
 
-    def requeue_refused_hints(self, op: Put) -> None:
+    def requeue_refused_hints(self, op: PutOperation) -> None:
         """Requeue rejected optional hints that are now needed to reach W."""
         if op.refused_hints and not op.done:
             op.outstanding |= op.refused_hints
             op.refused_hints.clear()
 
-    def send_hints(self, op: Put, hint_targets: list[str], optional: bool = False) -> None:
+    def send_hints(self, op: PutOperation, hint_targets: list[str], optional: bool = False) -> None:
         """Store hints for unresponsive replicas.
 
         `optional` means that W does not need them, so a fallback node may reject them.
@@ -184,7 +184,7 @@ class Fanout:
         self._finish(op)
 
     @staticmethod
-    def by_fallback_priority(op: Put, hint_targets: list[str]) -> list[str]:
+    def by_fallback_priority(op: PutOperation, hint_targets: list[str]) -> list[str]:
         """Order replicas so that those in both replica sets get fallback nodes first."""
         replica_sets = op.quorum.replica_sets
         if len(replica_sets) == 1:
@@ -194,7 +194,7 @@ class Fanout:
             key=lambda hint_target: -sum(hint_target in names for names, _, _ in replica_sets),
         )
 
-    def retarget(self, op: Put) -> None:
+    def retarget(self, op: PutOperation) -> None:
         """Continue under the current ownership record, keeping acknowledgements (C4).
 
         Outstanding requests are resent with a new number. Otherwise a hint's acknowledgement from a
@@ -223,7 +223,7 @@ class Fanout:
 
     # --- timeouts and refusals -------------------------------------------------------------------
 
-    def on_timeout(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
         self.requeue_refused_hints(op)
         overdue = [
@@ -240,7 +240,7 @@ class Fanout:
             default=op.deadline_ms,
         )
 
-    def on_stale_epoch(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         if op.register is not self._table.registers[op.partition]:
             self.retarget(op)
@@ -249,7 +249,7 @@ class Fanout:
 
     # --- acknowledgements -----------------------------------------------------------------------
 
-    def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
+    def on_replicate_ok(self, op: PutOperation, sender: str, message: m.ReplicateOk) -> None:
         """Count an acknowledgement once (C2), unless it reveals a local rollback."""
         if sender not in op.waiting:
             return
@@ -266,7 +266,7 @@ class Fanout:
             op.count_ack(sender, hint_target)
         self.progress(op)
 
-    def _not_stored(self, op: Put, sender: str, hint_target: str, status: int) -> None:
+    def _not_stored(self, op: PutOperation, sender: str, hint_target: str, status: int) -> None:
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
             op.outstanding.pop(hint_target, None)
@@ -279,14 +279,14 @@ class Fanout:
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
             self.send_hints(op, [hint_target or sender])
 
-    def _merge_returned(self, op: Put, returned: bytes) -> None:
+    def _merge_returned(self, op: PutOperation, returned: bytes) -> None:
         # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.merge_remote(op, returned)
         op.clock = dvv.drop_superseded(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
 
-    def _handle_rollback(self, op: Put, returned: bytes) -> bool:
+    def _handle_rollback(self, op: PutOperation, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
 
         It is no proof if the local row has superseded the value under a current actor. In that
@@ -322,7 +322,7 @@ class Fanout:
                 op.update,
                 op.mode != BLIND,
             )
-        except Refused:  # the key's type has changed on other replicas
+        except Rejected:  # the key's type has changed on other replicas
             op.on_deadline()
             return True
         op.step = self._turn.step
@@ -339,14 +339,14 @@ class Fanout:
         self.progress(op)
         return True
 
-    def progress(self, op: Put) -> None:
+    def progress(self, op: PutOperation) -> None:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.has_quorum:
             self._respond(op)
         if not op.outstanding:
             self._finish(op)
 
-    def _finish(self, op: Put) -> None:
+    def _finish(self, op: PutOperation) -> None:
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
         if not op.outstanding and op.done:
             self._operations.close(op)
@@ -369,7 +369,7 @@ class Fanout:
                 op.has_dot,
             )
 
-    def _respond(self, op: Put) -> None:
+    def _respond(self, op: PutOperation) -> None:
         op.done = True
         visible = self._visibility.live_values(op.clock) if op.update is None else []
         if visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):

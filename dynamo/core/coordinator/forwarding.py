@@ -34,7 +34,7 @@ from dynamo.core.coordinator.routing import Routing
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
-class Forward(Operation):
+class ForwardOperation(Operation):
     """A request that this node has forwarded to a replica."""
 
     __slots__ = (
@@ -218,7 +218,7 @@ class Forwarding:
         fallback: Callable[[int], None],
     ) -> None:
         """Forward a request. If no replica responds, call `fallback` with the attempt count."""
-        op = Forward(
+        op = ForwardOperation(
             self._config,
             self._routing,
             self._operations,
@@ -236,7 +236,7 @@ class Forwarding:
 
     def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
-        if not isinstance(op, Forward) or sender not in op.waiting:
+        if not isinstance(op, ForwardOperation) or sender not in op.waiting:
             return
         response = unpack(message.answer, TO_CLIENT)
         if response.req != op.client_req:

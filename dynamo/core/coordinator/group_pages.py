@@ -21,7 +21,7 @@ STEP_ROWS = 4 * ROWS_MAX
 SHORT_ROWS = 32
 
 
-class Page(NamedTuple):
+class KeyPage(NamedTuple):
     """Sort keys in the requested order. `upto` is the last one examined, or b"" at the end."""
 
     keys: list[bytes]
@@ -38,7 +38,7 @@ class GroupPages:
         self._scanning = context.component(Scanning)
         self._step = self._step_rows = 0
 
-    def read(self, head: bytes, span: m.Span) -> Page:
+    def read(self, head: bytes, span: m.Span) -> KeyPage:
         """List the keys that may have a value. `head` is the storage key of the group prefix."""
         if self._step != self._replica.turn.step:
             self._step, self._step_rows = self._replica.turn.step, 0
@@ -63,8 +63,8 @@ class GroupPages:
                 largest = max(largest, size - before)
             costly = examined >= rows_max or size >= PAGE_BYTES or listed >= RESPONSE_BYTES
             if costly or len(keys) >= span.limit:
-                return Page(keys, key, largest)
-        return Page(keys, b"", largest)
+                return KeyPage(keys, key, largest)
+        return KeyPage(keys, b"", largest)
 
     def _rows(self, space: int, head: bytes, span: m.Span) -> Iterator[Row]:
         """Yield a space's rows. The first read is small, because it usually fills the page."""
@@ -79,11 +79,11 @@ class GroupPages:
                 yield skey, space, record
 
 
-def merged(pages: list[Page], span: m.Span) -> Page:
+def merged(pages: list[KeyPage], span: m.Span) -> KeyPage:
     """Combine replicas' pages as far as all of them reach: beyond that, there is no quorum."""
     ends = sorted([page.upto for page in pages if page.upto], reverse=span.reverse)
     keys = sorted({key for page in pages for key in page.keys}, reverse=span.reverse)
     upto = ends[0] if ends else b""
     if upto:
         keys = [key for key in keys if (key >= upto if span.reverse else key <= upto)]
-    return Page(keys, upto, max(page.largest for page in pages))
+    return KeyPage(keys, upto, max(page.largest for page in pages))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from dynamo.core.base.messages import BLIND
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import Table
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -47,18 +47,18 @@ class LocalCopy:
 
     # --- puts that are coordinated here -----------------------------------------------------------
 
-    def has_put(self, op: Put) -> bool:
+    def has_put(self, op: PutOperation) -> bool:
         """Whether the put is stored here and has not been superseded."""
         return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
 
-    def merge_remote(self, op: Put, obj: bytes) -> None:
+    def merge_remote(self, op: PutOperation, obj: bytes) -> None:
         """Merge what another node knows of the key."""
         if op.is_owner:
             self._replica.merge(op.partition, op.skey, obj)
         else:
             self.hints.take(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
 
-    def store_put(self, op: Put, record: bytes, clock: dvv.Clock) -> None:
+    def store_put(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> None:
         """Store the put under a new dot. On a replica, `record` is the current row."""
         separate_actor = op.mode != BLIND
         if op.is_owner:
@@ -84,6 +84,6 @@ class LocalCopy:
             )
         op.clock, op.obj, op.actor, op.n, op.superseded = stored
 
-    def store_own_hint(self, op: Put, hint_target: str) -> None:
+    def store_own_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
         self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)

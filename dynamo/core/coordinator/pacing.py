@@ -43,12 +43,12 @@ REQUEST_WEIGHT = 8
 QUEUE_SHARE = 16
 
 
-class Queued(Operation):
+class QueuedWrite(Operation):
     """A write waiting for the window. It is polled through the timers of the operation table."""
 
     __slots__ = ("cost", "pacer", "start")
 
-    def __init__(self, pacer: Pacer, start: Callable[[], None], cost: int, *args: Any) -> None:
+    def __init__(self, pacer: CrdtPacer, start: Callable[[], None], cost: int, *args: Any) -> None:
         super().__init__(*args)
         self.pacer = pacer
         self.start = start
@@ -62,7 +62,7 @@ class Queued(Operation):
         self.pacer.reject(self)
 
 
-class Pacer:
+class CrdtPacer:
     """The window and the queue of one node."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -75,7 +75,7 @@ class Pacer:
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
         self._copy = context.component(LocalCopy)
-        self._queue: dict[Queued, None] = {}
+        self._queue: dict[QueuedWrite, None] = {}
         self._queue_bytes = 0
         self._started: list[tuple[int, int, int]] = []  # operation number, cost, start time
         self._closed_until_ms = 0
@@ -109,7 +109,7 @@ class Pacer:
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
             register = self._table.registers[partition]
             fields = (client, request.req, key, skey, register, (), until_ms, 0, size)
-            self._enqueue(Queued(self, start, cost, *fields))
+            self._enqueue(QueuedWrite(self, start, cost, *fields))
 
     def advance(self) -> None:
         """Once per step, release finished writes and start waiting ones."""
@@ -133,7 +133,7 @@ class Pacer:
                 self._dequeue(op)
                 self._run(op.start, op.cost)
 
-    def reject(self, op: Queued) -> None:
+    def reject(self, op: QueuedWrite) -> None:
         """Drop a waiting write and tell its client."""
         self._dequeue(op)
         self._fail(
@@ -163,7 +163,7 @@ class Pacer:
         if len(pending) > before:  # the write is in flight, as the newest operation
             self._started.append((next(reversed(pending)), cost, self._turn.now_ms))
 
-    def _enqueue(self, op: Queued) -> None:
+    def _enqueue(self, op: QueuedWrite) -> None:
         full = (
             len(self._queue) * QUEUE_SHARE >= self._config.pending_ops_max
             or self._queue_bytes * QUEUE_SHARE >= self._config.pending_bytes_max
@@ -175,7 +175,7 @@ class Pacer:
         else:
             self._operations.add(op, self._turn.now_ms + 1)
 
-    def _dequeue(self, op: Queued) -> None:
+    def _dequeue(self, op: QueuedWrite) -> None:
         del self._queue[op]
         self._queue_bytes -= op.size
         self._operations.close(op)

@@ -14,22 +14,22 @@ from dynamo.core.quorum.write_quorum import WriteQuorum, quorum_for_write
 from dynamo.core.values import dvv
 
 
-class Stage(Protocol):
+class PutStage(Protocol):
     """A put's current handler: `Writes` during the put id check, then `Fanout`."""
 
     replies: Replies
 
-    def on_timeout(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
 
-    def on_stale_epoch(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
 
-    def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
+    def on_replicate_ok(self, op: PutOperation, sender: str, message: m.ReplicateOk) -> None:
         """Handle a node's response to REPLICATE."""
 
 
-class Put(Operation):
+class PutOperation(Operation):
     """An in-flight put or delete.
 
     C2: Each replica counts once toward W, directly or through one fallback node, so duplicates and
@@ -65,7 +65,7 @@ class Put(Operation):
         "value",
     )
 
-    stage: Stage
+    stage: PutStage
     quorum: WriteQuorum
     value: dvv.Value
     mode: int

@@ -22,12 +22,12 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Table
 from dynamo.core.coordinator import group_pages
 from dynamo.core.coordinator.dispatch import Dispatch
-from dynamo.core.coordinator.group_pages import GroupPages, Page
+from dynamo.core.coordinator.group_pages import GroupPages, KeyPage
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
     Operation,
     Operations,
-    Refused,
+    Rejected,
     check_levels,
     unavailable,
 )
@@ -36,14 +36,14 @@ from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.replica import Replica
 
 
-class Listing(Operation):
+class RangeOperation(Operation):
     """One RANGE request in flight. `acked` has the replicas whose pages count toward R."""
 
     __slots__ = ("pages", "r", "ranges", "request", "retry_interval_ms", "untried")
 
     request: m.Range
     untried: list[str]  # replicas that have not been asked yet
-    pages: list[Page]
+    pages: list[KeyPage]
     retry_interval_ms: int
     r: int
     ranges: Ranges
@@ -59,7 +59,7 @@ class Listing(Operation):
 
     def on_deadline(self) -> None:
         text = "too few synced replicas listed the group"
-        self.ranges.fail(self, Refused(m.TIMED_OUT, text, self.r, len(self.acked)))
+        self.ranges.fail(self, Rejected(m.TIMED_OUT, text, self.r, len(self.acked)))
 
 
 class Ranges:
@@ -83,25 +83,27 @@ class Ranges:
         register = self._table.registers[partition_of_storage_key(head)]
         deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
         size = len(request.span.low) + len(request.span.high)
-        op = Listing(client, request.req, request.key, head, register, (), deadline_ms, 0, size)
+        op = RangeOperation(
+            client, request.req, request.key, head, register, (), deadline_ms, 0, size
+        )
         op.request, op.ranges = request, self
         try:
             if self._cluster.closed is not None:
-                raise Refused(*self._cluster.closed)
+                raise Rejected(*self._cluster.closed)
             if not _is_valid(request):
-                raise Refused(m.INVALID, "a range needs a group and a limit of 1 or more")
+                raise Rejected(m.INVALID, "a range needs a group and a limit of 1 or more")
             self._dispatch.check_load()
             self._dispatch.check_groups()
             if not register.ver:
                 raise self._routing.unknown_ownership()
             check_levels(register, r=request.r)
-        except Refused as refusal:
+        except Rejected as refusal:
             self._cluster.stats["refused"] += 1
             self.fail(op, refusal)
         else:
             self._start(op)
 
-    def _start(self, op: Listing) -> None:
+    def _start(self, op: RangeOperation) -> None:
         """Ask the current replicas, under a new request number so that earlier pages are void."""
         self._operations.close(op)
         op.register = self._table.registers[op.partition]
@@ -122,7 +124,7 @@ class Ranges:
         for name in reachable[: op.r]:
             self._ask(op, name)
 
-    def retry(self, op: Listing, names: list[str]) -> None:
+    def retry(self, op: RangeOperation, names: list[str]) -> None:
         """Ask these replicas again, or start over if the partition's ownership has changed."""
         if op.register is not self._table.registers[op.partition]:
             self._start(op)
@@ -132,7 +134,7 @@ class Ranges:
             if op.open:
                 self._ask(op, name)
 
-    def _ask(self, op: Listing, name: str) -> None:
+    def _ask(self, op: RangeOperation, name: str) -> None:
         op.waiting[name] = ""
         if name == self._me:
             self._count(op, name, self._page(op.skey, op.request.span))
@@ -143,7 +145,7 @@ class Ranges:
         message = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.request.span)
         self._replies.ahead.append((name, message))
 
-    def _page(self, head: bytes, span: m.Span) -> Page | None:
+    def _page(self, head: bytes, span: m.Span) -> KeyPage | None:
         """Return this node's page, or None if its omissions do not count toward R (R4)."""
         partition = partition_of_storage_key(head)
         page = self._pages.read(head, span)
@@ -163,18 +165,18 @@ class Ranges:
             sender, request.req, partition_of_storage_key(head), request.ver, request.phase
         ):
             page = self._page(head, request.span)
-            keys, upto, largest = page or Page([], b"")
+            keys, upto, largest = page or KeyPage([], b"")
             listed = m.RangeListed(request.req, keys, upto, page is not None, largest)
             self._replies.outbox.append((sender, listed))
 
     def on_listed(self, sender: str, listed: m.RangeListed, sent_at_ms: int) -> None:
         """Record a replica's page."""
         op = self._operations.pending.get(listed.req)
-        if isinstance(op, Listing) and sender in op.waiting:
-            page = Page(listed.keys, listed.upto, listed.largest)
+        if isinstance(op, RangeOperation) and sender in op.waiting:
+            page = KeyPage(listed.keys, listed.upto, listed.largest)
             self._count(op, sender, page if listed.synced else None)
 
-    def _count(self, op: Listing, name: str, page: Page | None) -> None:
+    def _count(self, op: RangeOperation, name: str, page: KeyPage | None) -> None:
         if page is None:
             if op.untried:
                 self._ask(op, op.untried.pop(0))
@@ -187,7 +189,7 @@ class Ranges:
             keys, upto, largest = group_pages.merged(op.pages, op.request.span)
             self._replies.reply(op.client, m.RangeIs(op.client_req, keys, upto, largest))
 
-    def fail(self, op: Listing, why: Refused) -> None:
+    def fail(self, op: RangeOperation, why: Rejected) -> None:
         """End a listing with an error."""
         self._operations.close(op)
         self._replies.fail(

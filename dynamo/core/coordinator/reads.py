@@ -46,7 +46,7 @@ from dynamo.core.coordinator.requests import (
     Client,
     Operation,
     Operations,
-    Refused,
+    Rejected,
     check_levels,
     response_values,
     unavailable,
@@ -64,7 +64,7 @@ P99_STEP_MS = 0.5
 UNSYNCED_MS = 1_000
 
 
-class Get(Operation):
+class GetOperation(Operation):
     """An in-flight get. `responses` holds each node's object, and `waiting` the pending nodes."""
 
     __slots__ = (
@@ -175,14 +175,14 @@ class Reads:
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
         owners = self._table.owners(partition)
-        op = Get(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
+        op = GetOperation(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
             check_levels(register, r=r, pr=pr)
         op.levels = (r, pr)
         if flags & EXPLAIN:
-            op.waiting = explanations.Explanation(self._me, self._turn)
+            op.waiting = explanations.RequestTrace(self._me, self._turn)
         self._target_replicas(op)
         if forwarded or self._me in owners:
             self._coordinate(op)
@@ -196,7 +196,7 @@ class Reads:
                 lambda attempt: self._coordinate_as_fallback(op),
             )
 
-    def _target_replicas(self, op: Get) -> None:
+    def _target_replicas(self, op: GetOperation) -> None:
         """Target the partition's current replicas and cap R and PR at their number."""
         op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
@@ -204,7 +204,7 @@ class Reads:
         op.r = resolve_level(r, default, count)
         op.pr = resolve_level(pr, default, count) if pr else 0
 
-    def _coordinate(self, op: Get) -> None:
+    def _coordinate(self, op: GetOperation) -> None:
         if self._me in op.owners:
             record = self._replica.record(op.skey)
             op.local, op.checksum = record[CHECKSUM_BYTES:], record[:CHECKSUM_BYTES]
@@ -226,7 +226,7 @@ class Reads:
         }
         names.sort(key=self._unsynced_until.__contains__)
 
-    def _read_local_hint(self, op: Get) -> None:
+    def _read_local_hint(self, op: GetOperation) -> None:
         """On a node that does not serve reads for the key, only a hint counts (R4)."""
         op.is_owner = False
         op.local = self._copy.obj(op.skey, is_owner=False)
@@ -236,7 +236,7 @@ class Reads:
             if op.flags & SLOPPY:
                 op.acked.append(self._me)
 
-    def _coordinate_as_fallback(self, op: Get) -> None:
+    def _coordinate_as_fallback(self, op: GetOperation) -> None:
         """Coordinate from hints as a fallback node, because no replica responded."""
         self._target_replicas(op)
         try:
@@ -248,17 +248,17 @@ class Reads:
             op.untried = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
             op.untried += self._detector.in_order(self._table.others(op.partition, self._me))
             self._query_replicas(op)
-        except Refused as refusal:  # `start` has returned, so no caller handles it
+        except Rejected as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
 
-    def _refuse(self, op: Get, refusal: Refused) -> None:
+    def _refuse(self, op: GetOperation, refusal: Rejected) -> None:
         op.done = True
         self._operations.close(op)
         self.replies.fail(
             op.client, op.client_req, refusal.code, str(refusal), op.r, len(op.acked), op.acked
         )
 
-    def on_stale_epoch(self, op: Get, peer: str) -> None:
+    def on_stale_epoch(self, op: GetOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         moved = op.register is not self._table.registers[op.partition]
         if op.repairing:
@@ -274,7 +274,7 @@ class Reads:
         else:
             self.fetch(op, peer)
 
-    def _restart(self, op: Get) -> None:
+    def _restart(self, op: GetOperation) -> None:
         """Restart the read with the replicas that now serve reads."""
         self._stats["gets_restarted"] += 1
         self._operations.close(op)
@@ -286,10 +286,10 @@ class Reads:
         op.hedged = False
         try:
             self._coordinate(op)
-        except Refused as refusal:
+        except Rejected as refusal:
             self._refuse(op, refusal)
 
-    def _query_replicas(self, op: Get) -> None:
+    def _query_replicas(self, op: GetOperation) -> None:
         """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.untried) < op.r:
@@ -321,11 +321,11 @@ class Reads:
         for name in targets:
             self.fetch(op, name)
 
-    def _hedge_ms(self, op: Get) -> int:
+    def _hedge_ms(self, op: GetOperation) -> int:
         slow_ms = min(int(self._p99_ms), self._config.hedge_ms_max)
         return max(2, self._operations.wait_per_node_ms(op, slow_ms, len(op.untried)))
 
-    def fetch(self, op: Get, name: str) -> None:
+    def fetch(self, op: GetOperation, name: str) -> None:
         """Request a node's object if its checksum differs from the local one."""
         register = op.register
         op.waiting[name] = ""
@@ -335,7 +335,7 @@ class Reads:
             (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.checksum))
         )
 
-    def hedge(self, op: Get, now_ms: int) -> int:
+    def hedge(self, op: GetOperation, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
         if op.repairing:
             if now_ms < op.repair_due_ms:
@@ -363,16 +363,16 @@ class Reads:
         op.retry_interval_ms *= 2
         return now_ms + op.retry_interval_ms // 2
 
-    def _expected_ms(self, op: Get) -> int:
+    def _expected_ms(self, op: GetOperation) -> int:
         """Return the time before which a distant node's response cannot be considered lost."""
         return op.due_ms(op.fetched_ms, 0, self._detector.round_trip_ms(op.waiting))
 
-    def _await_repair(self, op: Get, names: list[str]) -> None:
+    def _await_repair(self, op: GetOperation, names: list[str]) -> None:
         op.wait_for(names)
         timeout_ms, round_trip_ms = self._config.replica_timeout_ms, self._detector.round_trip_ms
         op.repair_due_ms = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms(names))
 
-    def _repair_others(self, op: Get) -> bool:
+    def _repair_others(self, op: GetOperation) -> bool:
         """After read repair has timed out, repair the replicas that have not been asked yet.
 
         Any of them may know that a value is a duplicate of a superseded put (D5). Otherwise the
@@ -386,7 +386,7 @@ class Reads:
         self._await_repair(op, self._repair(op, others))
         return True
 
-    def _recheck_local_row(self, op: Get) -> bool:
+    def _recheck_local_row(self, op: GetOperation) -> bool:
         """Count the local row if it has become synced, and return whether the read is complete."""
         me, replica, table = self._me, self._replica, self._table
         if me in op.acked or not op.is_owner or op.register is not table.registers[op.partition]:
@@ -398,7 +398,7 @@ class Reads:
         op.acked.append(me)
         return self._complete_if_quorum(op)
 
-    def _retry_with_fallbacks(self, op: Get) -> None:
+    def _retry_with_fallbacks(self, op: GetOperation) -> None:
         # All replicas have been asked. Ask again, because a frame may have been lost or a restarted
         # replica may have synced since, and ask fallback nodes, which may have a hint. The interval
         # doubles each time, to avoid flooding an unresponsive node.
@@ -426,7 +426,7 @@ class Reads:
     def on_fetched(self, sender: str, message: m.Fetched, sent_at_ms: int) -> None:
         """Record a response, and respond to the client at R."""
         op = self._operations.pending.get(message.req)
-        if not isinstance(op, Get) or sender not in op.waiting or op.repairing:
+        if not isinstance(op, GetOperation) or sender not in op.waiting or op.repairing:
             return
         del op.waiting[sender]
         op.responses[sender] = op.local if message.status == SAME else message.obj
@@ -441,7 +441,7 @@ class Reads:
         if not self._complete_if_quorum(op) and not op.waiting:
             self._fetch_next_or_reject(op)
 
-    def _complete_if_quorum(self, op: Get) -> bool:
+    def _complete_if_quorum(self, op: GetOperation) -> bool:
         """Complete the read if R and PR are met, and return whether they are."""
         if len(op.acked) < op.r or (op.pr and sum(name in op.owners for name in op.acked) < op.pr):
             return False
@@ -449,7 +449,7 @@ class Reads:
         self._complete(op)
         return True
 
-    def _fetch_next_or_reject(self, op: Get) -> None:
+    def _fetch_next_or_reject(self, op: GetOperation) -> None:
         """Ask the next node or reject the read, after too few of the responses counted.
 
         A read is rejected only if the reachable replicas can never satisfy it; an unsynced replica
@@ -468,7 +468,7 @@ class Reads:
             return
         self._refuse(op, unavailable(f"r={op.r}", op.r, len(op.acked), op.acked, "with the key"))
 
-    def _complete(self, op: Get) -> None:
+    def _complete(self, op: GetOperation) -> None:
         """Merge the responses, and respond either now or after read repair."""
         local = op.local
         differing = [name for name, obj in op.responses.items() if obj != local]
@@ -493,7 +493,7 @@ class Reads:
             self._repair(op, list(op.responses))
         self._close_if_idle(op)
 
-    def _merge(self, op: Get, differing: list[str]) -> None:
+    def _merge(self, op: GetOperation, differing: list[str]) -> None:
         op.step = self._turn.step
         clock = dvv.decode(op.local)
         for name in differing:
@@ -507,12 +507,12 @@ class Reads:
             op.local = dvv.encode(clock)
         op.result = clock
 
-    def _close_if_idle(self, op: Get) -> None:
+    def _close_if_idle(self, op: GetOperation) -> None:
         # Nodes that have not responded yet may still need read repair.
         if not op.waiting:
             self._operations.close(op)
 
-    def _repair(self, op: Get, names: list[str]) -> list[str]:
+    def _repair(self, op: GetOperation, names: list[str]) -> list[str]:
         """Send the merged object to replicas that differ, and return their names."""
         merged, register = op.local, op.register
         sent = []
@@ -543,7 +543,7 @@ class Reads:
             self._stats["read_repairs"] += 1
         return sent
 
-    def on_replicate_ok(self, op: Get, sender: str, message: m.ReplicateOk) -> None:
+    def on_replicate_ok(self, op: GetOperation, sender: str, message: m.ReplicateOk) -> None:
         """Handle a read repair acknowledgement, merging the row if one is returned."""
         if not op.repairing or sender not in op.waiting:
             return
@@ -552,14 +552,14 @@ class Reads:
             self._merge(op, [sender])
         self._repaired(op, sender)
 
-    def _repaired(self, op: Get, peer: str) -> None:
+    def _repaired(self, op: GetOperation, peer: str) -> None:
         """Stop waiting for a peer's read repair."""
         del op.waiting[peer]
         if not op.waiting:
             self.respond(op)
             self._operations.close(op)
 
-    def respond(self, op: Get) -> None:
+    def respond(self, op: GetOperation) -> None:
         """Send the merged result to the client."""
         op.done = True
         op.repairing = False

@@ -34,7 +34,7 @@ RETRY_AFTER_MS = 50
 Client = Any  # bytes for a local client, or (peer, req) for a forwarded request
 
 
-class Refused(Exception):
+class Rejected(Exception):
     """Rejects a request without side effects."""
 
     def __init__(self, code: int, text: str, required: int = 0, received: int = 0) -> None:
@@ -207,11 +207,11 @@ def check_levels(register: Ownership, **levels: int) -> None:
     owners = max(len(register.cur), len(register.next))
     for name, requested in levels.items():
         if requested > owners:
-            raise Refused(
+            raise Rejected(
                 INVALID, f"{name}={requested} can never be met: this ring keeps {owners} replicas"
             )
         if requested < ALL:
-            raise Refused(INVALID, f"{name}={requested} is not a valid consistency level")
+            raise Rejected(INVALID, f"{name}={requested} is not a valid consistency level")
 
 
 def response_values(visible: list[dvv.Value]) -> list[list[Any]]:
@@ -224,8 +224,8 @@ def response_values(visible: list[dvv.Value]) -> list[list[Any]]:
 
 def unavailable(
     what: str, required: int, available: int, names: list[str], condition: str = "can be reached"
-) -> Refused:
+) -> Rejected:
     """The error for a request that has too few available nodes."""
     nodes = "1 node" if required == 1 else f"{required} nodes"
     seen = f"{available} ({', '.join(names)})" if names else "none"
-    return Refused(UNAVAILABLE, f"{what} needs {nodes}: {seen} {condition}", required, available)
+    return Rejected(UNAVAILABLE, f"{what} needs {nodes}: {seen} {condition}", required, available)

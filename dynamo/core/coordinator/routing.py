@@ -9,7 +9,7 @@ from dynamo.core.base.messages import (
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
-from dynamo.core.coordinator.requests import Refused
+from dynamo.core.coordinator.requests import Rejected
 
 
 class Routing:
@@ -22,9 +22,9 @@ class Routing:
         self.table = context.component(Table)
         self.detector = context.component(FailureDetector)
 
-    def unknown_ownership(self) -> Refused:
+    def unknown_ownership(self) -> Rejected:
         """The error for a partition whose ownership this node does not know yet."""
-        return Refused(NOT_READY, f"{self.me} does not yet know this key's replicas")
+        return Rejected(NOT_READY, f"{self.me} does not yet know this key's replicas")
 
     def fallbacks(self, partition: int) -> list[str]:
         """The reachable fallback nodes, best first, excluding this node."""

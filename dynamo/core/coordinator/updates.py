@@ -40,7 +40,7 @@ from dynamo.core.base.messages import (
     WRONG_TYPE,
     Malformed,
 )
-from dynamo.core.coordinator.requests import Refused
+from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, Unseen
 
@@ -49,8 +49,8 @@ _unpack = msgspec.msgpack.Decoder().decode
 _ACTOR_ENTRY_BYTES = 32
 
 
-class Update:
-    """One CRDT update, from validation to its new value. Raises `Refused` if it is invalid."""
+class CrdtUpdate:
+    """One CRDT update, from validation to its new value. Raises `Rejected` if it is invalid."""
 
     __slots__ = (
         "_base",
@@ -74,9 +74,9 @@ class Update:
         except (
             msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError,
         ) as error:  # fmt: skip
-            raise Refused(INVALID, f"not an update: {error}") from None
+            raise Rejected(INVALID, f"not an update: {error}") from None
         if type(self.kind) is not int or self.kind not in NAMES:
-            raise Refused(INVALID, "an update of an unknown type")
+            raise Rejected(INVALID, "an update of an unknown type")
         self._first_result = b""  # the payload of the first application
         self._context = context  # what the client has seen; used only by removes
         self._visible_values = visible_values
@@ -92,7 +92,7 @@ class Update:
         """
         for _, flags, _, _, payload in self._visible_values(clock):
             if not flags & dvv.MERGES:
-                raise Refused(
+                raise Rejected(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
                 )
             if payload != self._first_result:
@@ -102,12 +102,12 @@ class Update:
             for state in states:
                 if state.kind != self.kind:
                     held, wanted = NAMES[state.kind], NAMES[self.kind]
-                    raise Refused(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
+                    raise Rejected(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
             base = packed.merge(states or [packed.empty(self.kind)])
             covered = convergent.both(base.known, dvv.context_of(clock))
             self._base = packed.with_known(base, covered)
         except Malformed as error:
-            raise Refused(WRONG_TYPE, str(error)) from None
+            raise Rejected(WRONG_TYPE, str(error)) from None
         return covered
 
     def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
@@ -117,18 +117,18 @@ class Update:
                 self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context
             )
         except Mismatch as error:
-            raise Refused(WRONG_TYPE, str(error)) from None
+            raise Rejected(WRONG_TYPE, str(error)) from None
         except Unseen as error:
-            raise Refused(BAD_CONTEXT, str(error)) from None
+            raise Rejected(BAD_CONTEXT, str(error)) from None
         except OutOfBounds as error:
-            raise Refused(TOO_LARGE, str(error)) from None
+            raise Rejected(TOO_LARGE, str(error)) from None
         except Malformed as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Rejected(INVALID, str(error)) from None
         # Decoded lists are many times larger than the payload: do not keep them during replication.
         self._base = packed.empty(self.kind)
         payload = packed.encode(state)
         if len(payload) > self.size_max and not self._only_shrinks(len(payload)):
-            raise Refused(
+            raise Rejected(
                 TOO_LARGE,
                 f"the {NAMES[self.kind]} would have {len(payload):,} bytes; at most "
                 f"{self.size_max:,} fit",
@@ -151,7 +151,7 @@ def check_plain(payload: bytes, flags: int) -> int:
     try:
         convergent.validate(payload)
     except Malformed as error:
-        raise Refused(INVALID, str(error)) from None
+        raise Rejected(INVALID, str(error)) from None
     return dvv.MERGES
 
 
@@ -160,7 +160,7 @@ def refuse_plain(value: dvv.Value, visible: list[dvv.Value]) -> None:
     plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.MERGES)
     if plain and visible and all(other[dvv.FLAGS] & dvv.MERGES for other in visible):
         kind = NAMES[convergent.kind_of(visible[0][dvv.PAYLOAD])]
-        raise Refused(
+        raise Rejected(
             WRONG_TYPE,
             f"the key holds a {kind}, which a plain value cannot replace: delete it first",
         )

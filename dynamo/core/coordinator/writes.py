@@ -68,18 +68,18 @@ from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
     Client,
     Operations,
-    Refused,
+    Rejected,
     check_levels,
     response_values,
     unavailable,
 )
 from dynamo.core.coordinator.routing import Routing
-from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
+from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
@@ -137,7 +137,7 @@ class Writes:
         ):
             op.maybe_applied = True
             self._refuse(
-                op, Refused(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
+                op, Rejected(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
         elif op.is_owner:
             if self._detector.peers_not_up:
@@ -172,7 +172,7 @@ class Writes:
         self._stats["late_puts"] += 1
         return replace(request, attempt=1)
 
-    def _outcome_unknown(self, op: Put, earliest_ms: int) -> bool:
+    def _outcome_unknown(self, op: PutOperation, earliest_ms: int) -> bool:
         """Whether another attempt of an update may have been applied without this node knowing."""
         replica = self._replica
         if not op.is_owner:
@@ -190,12 +190,12 @@ class Writes:
         deadline_ms: int,
         skey: bytes,
         register: Ownership,
-    ) -> Put:
+    ) -> PutOperation:
         key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
         payload = request.value
         config = self._config
         if len(payload) > config.value_bytes_max:
-            raise Refused(
+            raise Rejected(
                 TOO_LARGE,
                 f"the value has {len(payload)} bytes; the limit is {config.value_bytes_max}",
             )
@@ -206,16 +206,18 @@ class Writes:
             or not 0 <= request.expires_ms < NEVER_MS
             or not 0 <= request.attempt <= ATTEMPTS_MAX  # each forwarding node increments it
         ):
-            raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
+            raise Rejected(INVALID, "the put has an invalid id, mode, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
-            raise Refused(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
+            raise Rejected(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.has_free_space():
             if error := self._store.directory_error():
-                raise Refused(NOT_READY, f"{self._me} cannot write, because {error}")
-            raise Refused(
+                raise Rejected(NOT_READY, f"{self._me} cannot write, because {error}")
+            raise Rejected(
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
-        op = Put(client, request.req, key, skey, register, (), deadline_ms, flags, len(payload))
+        op = PutOperation(
+            client, request.req, key, skey, register, (), deadline_ms, flags, len(payload)
+        )
         op.stage = self
         op.mode = mode
         op.last_write_wins = self._visibility.is_last_write_wins(key)
@@ -224,21 +226,21 @@ class Writes:
                 unseal(self._visibility.secret, key, request.context) if request.context else {}
             )
         except Malformed as error:
-            raise Refused(BAD_CONTEXT, str(error)) from None
+            raise Rejected(BAD_CONTEXT, str(error)) from None
         if w or pw:
             check_levels(register, w=w, pw=pw)
         op.levels = (w, pw)
         op.target_replicas(self._routing, self._config.w)
         if flags & EXPLAIN:
-            op.waiting = explanations.Explanation(self._me, self._turn)
+            op.waiting = explanations.RequestTrace(self._me, self._turn)
         wall_ms = self._turn.wall_ms
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:
-                raise Refused(INVALID, "a CRDT update must use causal mode and cannot be a delete")
+                raise Rejected(INVALID, "a CRDT update must use causal mode and cannot be a delete")
             visible_values = partial(
                 self._visibility.visible_values, last_write_wins=op.last_write_wins
             )
-            op.update = Update(payload, op.context, config.value_bytes_max, visible_values)
+            op.update = CrdtUpdate(payload, op.context, config.value_bytes_max, visible_values)
             op.at_most_once = not op.update.repeatable
         elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
             op.update = Backdated(op.context, request.stamp_ms)
@@ -251,7 +253,7 @@ class Writes:
         )
         return op
 
-    def _check_reachable(self, op: Put) -> None:
+    def _check_reachable(self, op: PutOperation) -> None:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_fallback_priority(
@@ -269,7 +271,7 @@ class Writes:
 
     # --- the put id lookup ----------------------------------------------------------------------
 
-    def _look_up_or_store(self, op: Put, attempt: int) -> None:
+    def _look_up_or_store(self, op: PutOperation, attempt: int) -> None:
         """Store the put, first querying other replicas if this node may be missing data.
 
         A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
@@ -288,19 +290,19 @@ class Writes:
         self._store_and_replicate(op)
 
     @staticmethod
-    def _use_last_write_wins(op: Put, attempt: int) -> None:
+    def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
         is_backdated = isinstance(op.update, Backdated)
         if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
-    def _is_synced_reader(self, op: Put) -> bool:
+    def _is_synced_reader(self, op: PutOperation) -> bool:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.register.next and self._me not in op.register.readers:
             return False
         return self._replica.identity.counts(op.partition)
 
-    def _start_id_lookup(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
+    def _start_id_lookup(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
         enough = levels.id_lookup_size(self._config, len(op.register.readers))
         op.lookups_needed = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
@@ -308,7 +310,7 @@ class Writes:
             self._send_id_lookup(op, name)
         return op.lookups_needed > 0
 
-    def _send_id_lookup(self, op: Put, name: str) -> None:
+    def _send_id_lookup(self, op: PutOperation, name: str) -> None:
         register = op.register
         op.waiting[name] = ""
         if round_trip_ms := self._detector.round_trip_ms([name]):
@@ -322,7 +324,7 @@ class Writes:
 
     def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
         op = self._operations.pending.get(message.req)
-        if not isinstance(op, Put) or not op.lookups_needed or sender not in op.waiting:
+        if not isinstance(op, PutOperation) or not op.lookups_needed or sender not in op.waiting:
             return
         del op.waiting[sender]
         if message.obj:
@@ -339,7 +341,7 @@ class Writes:
             op.waiting.clear()
             self._store_and_replicate(op)
 
-    def on_timeout(self, op: Put, now_ms: int) -> int:
+    def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
         due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
         if now_ms < due_ms:
@@ -350,7 +352,7 @@ class Writes:
         self._store_and_replicate(op)
         return now_ms + self._config.replica_timeout_ms
 
-    def on_stale_epoch(self, op: Put, peer: str) -> None:
+    def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Repeat the put id check after an epoch rejection, using the current replicas.
 
         Nothing is replicated yet, because an acknowledgement now would count for a later object.
@@ -372,12 +374,12 @@ class Writes:
         if not self._start_id_lookup(op, nodes, op.is_owner and self._is_synced_reader(op)):
             self._store_and_replicate(op)
 
-    def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
+    def on_replicate_ok(self, op: PutOperation, sender: str, message: m.ReplicateOk) -> None:
         """Ignore the response, because nothing has been replicated yet."""
 
     # --- assigning a dot ------------------------------------------------------------------------
 
-    def _store_and_replicate(self, op: Put) -> None:
+    def _store_and_replicate(self, op: PutOperation) -> None:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.register is not self._table.registers[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
@@ -385,7 +387,7 @@ class Writes:
             op.purged_actors = []
         try:
             self._store_locally(op)
-        except Refused as refusal:
+        except Rejected as refusal:
             op.done = True
             self._operations.close(op)
             self._refuse(op, refusal)
@@ -395,7 +397,7 @@ class Writes:
         elif not op.lookups_needed:
             self._fanout.begin(op)
 
-    def _store_locally(self, op: Put) -> None:
+    def _store_locally(self, op: PutOperation) -> None:
         if op.is_owner:
             record = self._replica.record(op.skey)
             stored = record[CHECKSUM_BYTES:]
@@ -417,7 +419,7 @@ class Writes:
         else:
             self._copy.store_put(op, record, clock)
 
-    def _prune_context(self, op: Put, clock: dvv.Clock) -> bool:
+    def _prune_context(self, op: PutOperation, clock: dvv.Clock) -> bool:
         """Remove purged actors from the context. Return False if replicas must be asked first.
 
         A row that this node lost without noticing looks purged, but another replica returns it.
@@ -447,7 +449,7 @@ class Writes:
             del op.context[actor]  # in place, because `op.update` may share it
         return True
 
-    def _refuse(self, op: Put, refusal: Refused) -> None:
+    def _refuse(self, op: PutOperation, refusal: Rejected) -> None:
         # After forwarding the put, this node cannot promise that nothing was done: the replica may
         # be slow rather than down.
         code, silent = (TIMED_OUT, list(op.owners)) if op.maybe_applied else (refusal.code, [])
@@ -464,11 +466,11 @@ class Writes:
             op.maybe_applied,
         )
 
-    def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
+    def _is_applied(self, op: PutOperation, clock: dvv.Clock) -> bool:
         put_id = op.value[dvv.PUT_ID]
         return put_id in self._replica.superseded_ids or dvv.has_id(clock, put_id)
 
-    def _resolve_context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+    def _resolve_context(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after responding with CONFLICT."""
         if op.value[dvv.EXPIRES_MS] or op.flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
@@ -484,7 +486,7 @@ class Writes:
             visible = self._visibility.live_values(clock)
             if len(visible) >= self._config.siblings_max:
                 self._stats["siblings_refused"] += 1
-                raise Refused(
+                raise Rejected(
                     TOO_MANY_SIBLINGS,
                     f"the key has {len(visible)} concurrent values: read them, and put one value "
                     "with the context of that read",
@@ -506,7 +508,7 @@ class Writes:
         return None
 
     @staticmethod
-    def _context_to_supersede(op: Put, clock: dvv.Clock) -> dvv.Context:
+    def _context_to_supersede(op: PutOperation, clock: dvv.Clock) -> dvv.Context:
         """Return the context to supersede, marking the put if it may be next to unread values."""
         if not op.flags & UNREAD:
             return op.context
@@ -515,7 +517,7 @@ class Writes:
             op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered
 
-    def _set_expiry(self, op: Put, clock: dvv.Clock) -> None:
+    def _set_expiry(self, op: PutOperation, clock: dvv.Clock) -> None:
         visible = (
             self._visibility.visible_values(clock, op.last_write_wins)
             if op.flags & (KEEP_TTL | UPDATE)
@@ -526,7 +528,7 @@ class Writes:
 
     # --- coordinating as a fallback node --------------------------------------------------------
 
-    def _coordinate_as_fallback(self, op: Put, attempt: int) -> None:
+    def _coordinate_as_fallback(self, op: PutOperation, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
         op.maybe_applied = attempt > 0
         self._use_last_write_wins(op, attempt)
@@ -538,7 +540,7 @@ class Writes:
                 return
             others = self._routing.fallbacks(op.partition)
             self._check_fallbacks(op, [self._me, *others])
-        except Refused as refusal:
+        except Rejected as refusal:
             self._refuse(op, refusal)
             return
         self._stats["stood_in"] += 1
@@ -549,11 +551,11 @@ class Writes:
         self._store_and_replicate(op)
 
     @staticmethod
-    def _check_is_sloppy(op: Put) -> None:
+    def _check_is_sloppy(op: PutOperation) -> None:
         if not op.flags & SLOPPY or op.quorum.pw:
             raise unavailable("a put without a sloppy quorum", 1, 0, [])
 
-    def _check_fallbacks(self, op: Put, nodes: list[str]) -> None:
+    def _check_fallbacks(self, op: PutOperation, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
         covered = self._fanout.by_fallback_priority(op, list(op.owners))[: len(nodes)]
         if not op.quorum.is_met_by(covered):

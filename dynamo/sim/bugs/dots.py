@@ -11,7 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
@@ -183,7 +183,7 @@ def siblings_kept_from_the_writer(patcher: Patcher) -> None:
     """A put's response covers siblings that it omits, so the next put overwrites them unread."""
     real = Fanout._respond
 
-    def answer(self: Fanout, op: Put) -> None:
+    def answer(self: Fanout, op: PutOperation) -> None:
         real(self, op)
         for sent in (self.replies.ahead, self.replies.outbox):
             if sent and isinstance(sent[-1][1], m.PutOk):
@@ -226,7 +226,7 @@ def only_the_new_value_replicated(patcher: Patcher) -> None:
     """Replicas get the new value under its dot, and not the whole clock."""
     real = Fanout._message
 
-    def message(self: Fanout, op: Put, hint_target: str, optional: bool = False) -> Any:
+    def message(self: Fanout, op: PutOperation, hint_target: str, optional: bool = False) -> Any:
         whole = op.obj
         if op.actor:
             op.obj = dvv.encode([(op.actor, op.n, [op.value])])
@@ -302,7 +302,7 @@ def delete_covers_everything(patcher: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
     real = Writes._resolve_context
 
-    def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+    def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         return dvv.context_of(clock) if op.flags & m.DELETE else real(self, op, clock)
 
     patcher.set(Writes, "_resolve_context", context)
@@ -332,7 +332,7 @@ def refused_and_stored(patcher: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
     real = Writes._resolve_context
 
-    def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+    def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         found = real(self, op, clock)
         return {} if found is None else found
 

@@ -8,7 +8,7 @@ from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Fetch
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import group_pages, ranges
-from dynamo.core.coordinator.group_pages import Page
+from dynamo.core.coordinator.group_pages import KeyPage
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import UNREPAIRED, near
@@ -43,10 +43,10 @@ def range_follows_the_longest_page(patcher: Patcher) -> None:
     """Pages are merged up to the furthest replica, skipping keys that only a shorter page lacks."""
     real = group_pages.merged
 
-    def merged(pages: list[Page], span: m.Span) -> Page:
+    def merged(pages: list[KeyPage], span: m.Span) -> KeyPage:
         ends = [page.upto for page in pages]
         upto = (min if span.reverse else max)(ends) if all(ends) else b""
-        return real([Page(page.keys, upto) for page in pages], span)
+        return real([KeyPage(page.keys, upto) for page in pages], span)
 
     patcher.set(group_pages, "merged", merged)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.coordinator.forwarding import Forward
+from dynamo.core.coordinator.forwarding import ForwardOperation
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
@@ -18,16 +18,16 @@ bug = BugRegistry()
 @bug("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
 def forwarded_again_as_new(patcher: Patcher) -> None:
     """A put forwarded to a second replica is not marked as a retry."""
-    real = Forward.on_timeout
+    real = ForwardOperation.on_timeout
 
-    def silent(self: Forward, now_ms: int) -> int:
+    def silent(self: ForwardOperation, now_ms: int) -> int:
         tried, self._tried = self._tried, 0
         try:
             return real(self, now_ms)
         finally:
             self._tried += tried
 
-    patcher.set(Forward, "on_timeout", silent)
+    patcher.set(ForwardOperation, "on_timeout", silent)
 
 
 @bug("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Node, Op
-from dynamo.core.coordinator.updates import Update
+from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import MAP, SET, State, Store
@@ -40,9 +40,9 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
 )
 def only_what_is_held_is_known(patcher: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
-    real = Update.prepare
+    real = CrdtUpdate.prepare
 
-    def over(self: Update, clock: dvv.Clock) -> dvv.Context:
+    def over(self: CrdtUpdate, clock: dvv.Clock) -> dvv.Context:
         covered = real(self, clock)
         held: dvv.Context = {}
         base = convergent.decode(packed.encode(self._base))
@@ -52,7 +52,7 @@ def only_what_is_held_is_known(patcher: Patcher) -> None:
         self._base = packed.decode(convergent.encode(forgetful))
         return covered
 
-    patcher.set(Update, "prepare", over)
+    patcher.set(CrdtUpdate, "prepare", over)
 
 
 def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:

@@ -8,7 +8,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.ring import SWITCHED, Ownership
-from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rebalancing.driving import AGREE, Driver, Move, Task
@@ -53,15 +53,15 @@ def no_fence(patcher: Patcher) -> None:
 )
 def no_joint_quorum(patcher: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
-    real = Put.target_replicas
+    real = PutOperation.target_replicas
 
-    def aim(self: Put, routing: Routing, default_w: int) -> None:
+    def aim(self: PutOperation, routing: Routing, default_w: int) -> None:
         real(self, routing, default_w)
         lists = self.quorum.replica_sets
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
         self.owners = self.register.readers
 
-    patcher.set(Put, "target_replicas", aim)
+    patcher.set(PutOperation, "target_replicas", aim)
 
 
 # --- Phase changes --------------------------------------------------------------------------------

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
-from dynamo.core.coordinator.put_state import Put
-from dynamo.core.coordinator.reads import Get, Reads
+from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.reads import GetOperation, Reads
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
@@ -36,7 +36,7 @@ def answer_counted_twice(patcher: Patcher) -> None:
     """A duplicated acknowledgement counts twice towards W."""
     real = Fanout.on_replicate_ok
 
-    def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
+    def on_replicate_ok(self: Fanout, op: PutOperation, sender: str, message: Any) -> None:
         if not op.done and sender in op.waiting:
             op.acked.append(f"{sender} again")
         real(self, op, sender, message)
@@ -49,7 +49,7 @@ def answer_of_a_stranger(patcher: Patcher) -> None:
     """A put counts unsolicited acknowledgements that carry its request number."""
     real = Fanout.on_replicate_ok
 
-    def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
+    def on_replicate_ok(self: Fanout, op: PutOperation, sender: str, message: Any) -> None:
         if sender not in op.waiting:
             op.acked.append(sender)
         real(self, op, sender, message)
@@ -66,7 +66,7 @@ def answer_of_a_stranger(patcher: Patcher) -> None:
 def names_counted_and_not_disks(patcher: Patcher) -> None:
     """A replica and the fallback node that handed off to it count as two."""
 
-    def count(self: Put, node: str, hint_target: str) -> None:
+    def count(self: PutOperation, node: str, hint_target: str) -> None:
         op = self
         if node in op.acked or (hint_target and not op.flags & m.SLOPPY):
             return
@@ -76,7 +76,7 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
         if not hint_target or hint_target not in op.acked_by:
             op.acked_by[hint_target or node] = node
 
-    patcher.set(Put, "count_ack", count)
+    patcher.set(PutOperation, "count_ack", count)
 
 
 @bug("C2", "I12", near=RACES)
@@ -84,7 +84,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
     """A put is acknowledged after one replica, regardless of W."""
     real = Fanout.progress
 
-    def progress(self: Fanout, op: Put) -> None:
+    def progress(self: Fanout, op: PutOperation) -> None:
         op.quorum = WriteQuorum((names, min(w, 1), pw) for names, w, pw in op.quorum.replica_sets)
         real(self, op)
 
@@ -94,19 +94,19 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
 @bug("C3", "I12", near=FALLS)
 def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
-    real, aim = Put.count_ack, Put.target_replicas
+    real, aim = PutOperation.count_ack, PutOperation.target_replicas
 
-    def count(self: Put, node: str, hint_target: str) -> None:
+    def count(self: PutOperation, node: str, hint_target: str) -> None:
         flags, self.flags = self.flags, self.flags | m.SLOPPY
         real(self, node, hint_target)
         self.flags = flags
 
-    def aim_for_anybody(self: Put, routing: Routing, default_w: int) -> None:
+    def aim_for_anybody(self: PutOperation, routing: Routing, default_w: int) -> None:
         aim(self, routing, default_w)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
-    patcher.set(Put, "count_ack", count)
-    patcher.set(Put, "target_replicas", aim_for_anybody)
+    patcher.set(PutOperation, "count_ack", count)
+    patcher.set(PutOperation, "target_replicas", aim_for_anybody)
 
 
 @bug(
@@ -221,7 +221,7 @@ def first_answer_decides(patcher: Patcher) -> None:
     """A read returns after the first response, regardless of R."""
     real = Reads._query_replicas
 
-    def reach(self: Reads, op: Get) -> None:
+    def reach(self: Reads, op: GetOperation) -> None:
         op.r, op.pr = 1, min(op.pr, 1)
         real(self, op)
 
@@ -232,7 +232,7 @@ def first_answer_decides(patcher: Patcher) -> None:
 def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
     """A get hides a concurrently superseded value without returning its successor."""
 
-    def answer(self: Reads, op: Get) -> None:
+    def answer(self: Reads, op: GetOperation) -> None:
         op.done = True
         op.repairing = False
         wall_ms, dead = self._turn.wall_ms, self._replica.superseded_ids
@@ -266,7 +266,7 @@ def stand_in_forgets_the_forward(patcher: Patcher) -> None:
     """A node rejects a put as not applied after forwarding it to slow replicas."""
     real = Writes._refuse
 
-    def refuse(self: Writes, op: Put, refusal: Any) -> None:
+    def refuse(self: Writes, op: PutOperation, refusal: Any) -> None:
         op.maybe_applied = False
         real(self, op, refusal)
 
@@ -280,10 +280,10 @@ def stand_in_forgets_the_forward(patcher: Patcher) -> None:
 )
 def minted_and_denied(patcher: Patcher) -> None:
     """A coordinator reports a timed-out put as not applied."""
-    real = Put.on_deadline
+    real = PutOperation.on_deadline
 
-    def expired(self: Put) -> None:
+    def expired(self: PutOperation) -> None:
         self.has_dot = self.maybe_applied = False
         real(self)
 
-    patcher.set(Put, "on_deadline", expired)
+    patcher.set(PutOperation, "on_deadline", expired)

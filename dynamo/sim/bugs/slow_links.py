@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.forwarding import Forward
+from dynamo.core.coordinator.forwarding import ForwardOperation
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
@@ -27,7 +27,7 @@ def replica_timeout_ignores_round_trip(patcher: Patcher) -> None:
 @bug("I9: a slow link is not a failure", "I9", near=_distant)
 def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
-    patcher.set(Forward, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
+    patcher.set(ForwardOperation, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
 
 
 @bug("H1: later puts replicate themselves", "I9", near=_distant)

@@ -29,7 +29,7 @@ from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Operations, Refused
+from dynamo.core.coordinator.requests import Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
@@ -113,7 +113,7 @@ def _overloaded(real: Real, roll: Roll) -> Real:
     def admit(self: Dispatch, key: bytes) -> None:
         if roll():
             pending = len(self._operations.pending)
-            raise Refused(m.OVERLOADED, f"{self._me} has {pending} operations in flight")
+            raise Rejected(m.OVERLOADED, f"{self._me} has {pending} operations in flight")
         real(self, key)
 
     return admit
