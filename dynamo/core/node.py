@@ -413,7 +413,7 @@ class Node:
         if detector.came_up:
             # Deliver hints to, and sync with, the peers that came back.
             for name in detector.came_up:
-                hint_delivery.drop_node(name)
+                hint_delivery.resend_to(name)
             exchange.hurry(detector.came_up)
             self.row_handover.hurry()
             self.gossip.hurry(detector.came_up)

@@ -210,9 +210,9 @@ class Gaps:
         self.settle()
         while self._unowed:
             start, end = self._unowed.pop()
-            self._hints.lose(start, end)
+            self._hints.handle_lost_range(start, end)
             for name in self._exchange.peer_progress.peers:
-                self._hints.leave(name)
+                self._hints.request_repair(name)
             self.settle()
         self._replica.has_lost_rows = False
 

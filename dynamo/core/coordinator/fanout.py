@@ -270,7 +270,7 @@ class Fanout:
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
             op.outstanding.pop(hint_target, None)
-            self.copy.hints.leave(hint_target)  # a fallback node runs no anti-entropy for it
+            self.copy.hints.request_repair(hint_target)  # the fallback node will not sync it
             if not op.done:
                 op.refused_hints[hint_target] = None
                 op.retry_at_ms.pop(hint_target, None)

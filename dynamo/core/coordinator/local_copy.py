@@ -56,7 +56,7 @@ class LocalCopy:
         if op.is_owner:
             self._replica.merge(op.partition, op.skey, obj)
         else:
-            self.hints.take(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
+            self.hints.add(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
 
     def store_put(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> None:
         """Store the put under a new dot. On a replica, `record` is the current row."""
@@ -86,4 +86,4 @@ class LocalCopy:
 
     def store_own_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
-        self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)
+        self.hints.add_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)

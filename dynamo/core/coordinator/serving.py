@@ -84,7 +84,7 @@ class Serving:
             # drops hints that may have counted toward W.
             status = HINT_REFUSED if not message.needed else NO_SPACE
         elif hint_target:
-            if self.copy.hints.take(
+            if self.copy.hints.add(
                 skey, hint_target, obj, bool(message.needed), self._turn.wall_ms, superseded
             ):
                 for put_id in superseded:

@@ -56,7 +56,7 @@ SLOW_BYTES_PER_MS = 500  # the slowest link on which a hint arrives before its t
 OF_HINTS = RequestIds.HINTS.value
 
 
-class Sent(NamedTuple):
+class Delivery(NamedTuple):
     """A hint in flight."""
 
     hint_target: str
@@ -79,65 +79,67 @@ class HintDelivery:
         self._detector = context.component(FailureDetector)
         self._seq = context.request_id_base | RequestIds.HINTS
         self._now_ms = 0
-        self._seen = (-1, -1)  # the ring state that `astray` was computed from
-        self._sent: dict[int, Sent] = {}  # request -> delivery
+        self._seen = (-1, -1)  # the ring state that `to_reroute` was computed from
+        self._in_flight: dict[int, Delivery] = {}  # request -> delivery
 
     # --- rerouting hints whose target is no longer a replica (H5)
 
-    def _find_astray(self) -> None:
+    def _find_hints_to_reroute(self) -> None:
         hints = self._hints
         seen = (self._table.changes, self._cluster.membership_version)
         if seen != self._seen:
             self._seen = seen
-            hints.astray = {
+            hints.to_reroute = {
                 partition: b""
                 for hint_target, partition_ids in hints.partition_counts.items()
                 for partition in partition_ids
-                if hints.is_wrong(hint_target, partition)
+                if hints.is_former_replica(hint_target, partition)
             }
 
     def _reroute(self) -> None:
         """Reassign a bounded batch of hints to their partitions' current replicas."""
         hints = self._hints
         rows_left, bytes_left = REROUTE_ROWS, REROUTE_BYTES
-        for partition, at in list(hints.astray.items()):
+        for partition, at in list(hints.to_reroute.items()):
             low, high = ring.partition_range(partition)
             if self._targets(partition) is None:
-                del hints.astray[partition]  # no target exists until the ring changes
+                del hints.to_reroute[partition]  # no target exists until the ring changes
                 continue
             for skey, record in hints.page(at or low, high, rows_left, bytes_left):
                 rows_left -= 1
                 bytes_left -= len(record)
-                hints.astray[partition] = skey + b"\0"
+                hints.to_reroute[partition] = skey + b"\0"
                 row = hints.read(skey, record)
                 if row is not None:
-                    self._pass_on(partition, skey, row)
+                    self._reroute_hint(partition, skey, row)
             if rows_left <= 0 or bytes_left <= 0:
                 return
-            del hints.astray[partition]
+            del hints.to_reroute[partition]
 
     def _targets(self, partition: int) -> list[str] | None:
         """Return the partition's other replicas that are members, or None if it has no replica."""
         replicas = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
         return [name for name in replicas if name != self._cluster.name] if replicas else None
 
-    def _pass_on(self, partition: int, skey: bytes, row: HintRow) -> None:
-        wrong = [
+    def _reroute_hint(self, partition: int, skey: bytes, row: HintRow) -> None:
+        former = [
             hint_target
             for hint_target in row.hint_targets
-            if self._hints.is_wrong(hint_target, partition)
+            if self._hints.is_former_replica(hint_target, partition)
         ]
-        if not wrong:
+        if not former:
             return
-        hint_targets = [hint_target for hint_target in row.hint_targets if hint_target not in wrong]
+        hint_targets = [
+            hint_target for hint_target in row.hint_targets if hint_target not in former
+        ]
         for hint_target in self._targets(partition) or ():
             hint_targets = with_hint_target(hint_targets, hint_target)
         if row.obj and self._cluster.name in self._table.writers(partition):
             self._replica.merge(partition, skey, row.obj, row.superseded)
         self._hints.set_targets(skey, row, hint_targets)
-        self.stats["hints_rerouted"] += len(wrong)
+        self.stats["hints_rerouted"] += len(former)
 
-    def _absorb(self) -> None:
+    def _convert_to_rows(self) -> None:
         """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
         for skey, record in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
@@ -155,30 +157,34 @@ class HintDelivery:
         """Send hints to every reachable target. `backoff` is the backoff factor from `pace`."""
         hints = self._hints
         self._now_ms = now_ms
-        if self._sent:
-            self._give_up_lost(now_ms)
-        if not hints.owed:
-            hints.astray.clear()
+        if self._in_flight:
+            self._expire_deliveries(now_ms)
+        if not hints.pending:
+            hints.to_reroute.clear()
         elif not self._cluster.belongs(self._cluster.name):
-            self._absorb()
+            self._convert_to_rows()
         else:
-            self._find_astray()
-            if hints.astray:
+            self._find_hints_to_reroute()
+            if hints.to_reroute:
                 self._reroute()
         if hints.has_work:
             hints.has_work = False
             window = max(1, int(self._config.hint_batch / backoff))
-            for hint_target, owed in list(hints.owed.items()):
+            for hint_target, pending in list(hints.pending.items()):
                 if self._detector.state(hint_target) == "up":
-                    self._send(hint_target, owed, now_ms, window)
+                    self._send(hint_target, pending, now_ms, window)
 
-    def _send(self, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int) -> None:
-        flying = {skey: len(obj) for to, skey, obj, _ in self._sent.values() if to == hint_target}
-        room, size = window - len(flying), sum(flying.values())
+    def _send(self, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int) -> None:
+        in_flight = {
+            skey: len(obj) for to, skey, obj, _ in self._in_flight.values() if to == hint_target
+        }
+        room, size = window - len(in_flight), sum(in_flight.values())
         if size >= self._config.hint_batch_bytes:
             return  # resumes after a response or a timeout
-        for skey in list(islice(owed, self._config.hint_batch * 2)) if room > 0 else ():
-            if skey in flying or self._hints.is_wrong(hint_target, partition_of_storage_key(skey)):
+        for skey in list(islice(pending, self._config.hint_batch * 2)) if room > 0 else ():
+            if skey in in_flight or self._hints.is_former_replica(
+                hint_target, partition_of_storage_key(skey)
+            ):
                 continue
             sent = self._deliver(hint_target, skey, now_ms)
             if not sent:
@@ -204,14 +210,14 @@ class HintDelivery:
         if not obj:
             # The local row that the hint refers to was quarantined as corrupt. The target would
             # acknowledge an empty object, and the hint would be deleted without any repair.
-            self._hints.give_up(skey)
+            self._hints.abandon(skey)
             return 0
         self._seq += 1
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
         register = self._table.registers[partition_of_storage_key(skey)]
-        self._sent[req] = Sent(hint_target, skey, obj, now_ms + wait_ms)
+        self._in_flight[req] = Delivery(hint_target, skey, obj, now_ms + wait_ms)
         self._hints.unchanged.add((hint_target, skey))
         self._outbox.append(
             (
@@ -235,28 +241,28 @@ class HintDelivery:
 
     def _end(self, req: int) -> bool:
         """End a delivery, and return whether its hint has not been written since it was sent."""
-        hint_target, skey, _, _ = self._sent.pop(req)
+        hint_target, skey, _, _ = self._in_flight.pop(req)
         unchanged = (hint_target, skey) in self._hints.unchanged
         self._hints.unchanged.discard((hint_target, skey))
         return unchanged
 
-    def _give_up_lost(self, now_ms: int) -> None:
+    def _expire_deliveries(self, now_ms: int) -> None:
         # Deliveries expire in sending order, so those behind a large one wait slightly longer.
-        while self._sent:
-            req, (hint_target, skey, _, due_ms) = next(iter(self._sent.items()))
+        while self._in_flight:
+            req, (hint_target, skey, _, due_ms) = next(iter(self._in_flight.items()))
             if due_ms > now_ms:
                 return
             self._end(req)
-            owed = self._hints.owed.get(hint_target, {})
-            if skey in owed:  # move it to the back, since it may never succeed
-                owed[skey] = owed.pop(skey)
+            pending = self._hints.pending.get(hint_target, {})
+            if skey in pending:  # move it to the back, since it may never succeed
+                pending[skey] = pending.pop(skey)
             self._hints.has_work = self._replica.turn.awake = True
             self.stats["hints_unanswered"] += 1
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle a target's response to a hint delivery."""
         hints = self._hints
-        sent = self._sent.get(message.req)
+        sent = self._in_flight.get(message.req)
         if sent is None or sent.hint_target != sender:
             return
         if message.status != STORED:
@@ -275,15 +281,15 @@ class HintDelivery:
         else:
             self.stats["hints_outgrown"] += 1
 
-    def drop_node(self, name: str) -> None:
+    def resend_to(self, name: str) -> None:
         """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
         self._hints.has_work = self._replica.turn.awake = True
-        for req in [req for req, sent in self._sent.items() if sent.hint_target == name]:
+        for req in [req for req, sent in self._in_flight.items() if sent.hint_target == name]:
             self._end(req)
 
     def next_due_ms(self) -> int | None:
         """Return when rerouting or a delivery timeout is next due, or None if there is neither."""
         hints, cluster = self._hints, self._cluster
-        if hints.astray or (hints.owed and not cluster.belongs(cluster.name)):
+        if hints.to_reroute or (hints.pending and not cluster.belongs(cluster.name)):
             return self._now_ms
-        return next(iter(self._sent.values())).due_ms if self._sent else None
+        return next(iter(self._in_flight.values())).due_ms if self._in_flight else None

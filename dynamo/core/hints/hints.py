@@ -40,7 +40,7 @@ ROW_OVERHEAD_BYTES = 64
 # A hint carries at most this many superseded put ids, the latest. They matter for twice the longest
 # deadline; if a key gets more writes in that time while the target is down, the oldest are lost.
 SUPERSEDED_IDS_MAX = 64
-NOTHING = dvv.encode([])
+EMPTY_OBJECT = dvv.encode([])
 
 
 class Hints:
@@ -54,17 +54,17 @@ class Hints:
         self._table = context.component(Table)
         self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
-        self.owed: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
+        self.pending: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
         self.partition_counts: dict[
             str, dict[int, int]
         ] = {}  # target -> partition -> number of hints
         # The (target, storage key) of hints in flight that have not been written since they were
-        # sent. Comparing hints would not do, because `keep_own` can write an identical one.
+        # sent. Comparing hints would not do, because `add_own` can write an identical one.
         self.unchanged: set[tuple[str, bytes]] = set()
         self._bytes: dict[str, int] = {}
         self._oldest: dict[str, int] = {}  # target -> lower bound of its hints' since_wall_ms
         # Partition with hints for a former replica -> the rerouting cursor (H5).
-        self.astray: dict[int, bytes] = {}
+        self.to_reroute: dict[int, bytes] = {}
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
         self.has_work = context.turn.awake = True
@@ -76,7 +76,7 @@ class Hints:
 
     # --- storing
 
-    def take(
+    def add(
         self,
         skey: bytes,
         hint_target: str,
@@ -90,14 +90,14 @@ class Hints:
         `superseded` lists the put ids that `obj` superseded. They are delivered with it, so that
         the target recognises late retries.
         """
-        if not needed and self._closed(hint_target, skey, wall_ms):
+        if not needed and self._is_over_limit(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
-            self.leave(hint_target)
+            self.request_repair(hint_target)
             return False
-        hint_targets, since, held, stored_ids = self._standing_for(skey, wall_ms)
+        hint_targets, since, stored, stored_ids = self._resolved_row(skey, wall_ms)
         if hint_targets:
             self.stats["hints_merged" if hint_target in hint_targets else "hints_shared"] += 1
-        mine, theirs = dvv.decode(held), dvv.decode(obj)
+        mine, theirs = dvv.decode(stored), dvv.decode(obj)
         merged = dvv.merge(mine, theirs)
         lost: list[bytes] = []
         if not self._replica.retire_if_peer_ahead(HINT_PARTITION, mine, theirs):
@@ -111,27 +111,27 @@ class Hints:
         )
         return True
 
-    def keep_own(
+    def add_own(
         self, skey: bytes, hint_target: str, wall_ms: int, superseded: Iterable[bytes] = ()
     ) -> None:
         """Store a hint for `hint_target` that refers to the local row."""
-        if self._closed(hint_target, skey, wall_ms):
+        if self._is_over_limit(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
-            self.leave(hint_target)
+            self.request_repair(hint_target)
             return
-        hint_targets, since, held, stored_ids = self.row(skey) or HintRow([], wall_ms, b"")
-        if held:
+        hint_targets, since, stored, stored_ids = self.row(skey) or HintRow([], wall_ms, b"")
+        if stored:
             # This node stored the hint as a fallback, before it became a replica. Merge in the
             # local row: the old object alone, sent with put ids that only the local row superseded,
             # would make the target hide those values without having their replacement.
-            held = dvv.encode(dvv.merge(dvv.decode(held), dvv.decode(self._replica.obj(skey))))
+            stored = dvv.encode(dvv.merge(dvv.decode(stored), dvv.decode(self._replica.obj(skey))))
         self.stats["hints_own"] += 1
         self.write(
             skey,
             HintRow(
                 with_hint_target(hint_targets, hint_target),
                 since,
-                held,
+                stored,
                 _latest(stored_ids, superseded),
             ),
         )
@@ -147,8 +147,8 @@ class Hints:
         separate_actor: bool = False,
     ) -> StoredPut:
         """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
-        hint_targets, since, held, before = self._standing_for(skey, wall_ms)
-        clock = dvv.decode(held)
+        hint_targets, since, stored, before = self._resolved_row(skey, wall_ms)
+        clock = dvv.decode(stored)
         new, actor, n = self._replica.assign_dot(
             HINT_PARTITION, clock, context, value, update, separate_actor
         )
@@ -162,22 +162,22 @@ class Hints:
     def peek(self, skey: bytes) -> bytes:
         """The hint's object, or b"" if there is none or it has only put ids (I6)."""
         row = self.row(skey)
-        return row.obj if row is not None and row.obj != NOTHING else b""
+        return row.obj if row is not None and row.obj != EMPTY_OBJECT else b""
 
-    def _standing_for(self, skey: bytes, wall_ms: int) -> HintRow:
+    def _resolved_row(self, skey: bytes, wall_ms: int) -> HintRow:
         """Return a key's hint, resolving a reference to the local row into its object."""
         row = self.row(skey) or HintRow([], wall_ms, b"")
         if row.hint_targets and not row.obj:
             return HintRow(row.hint_targets, row.since_ms, self._replica.obj(skey), row.superseded)
         return row
 
-    def leave(self, hint_target: str) -> None:
+    def request_repair(self, hint_target: str) -> None:
         """Schedule anti-entropy with `hint_target` for a write that has no hint."""
         self.needs_repair[hint_target] = None
         self.has_work = self._replica.turn.awake = True
 
-    def _closed(self, hint_target: str, skey: bytes, wall_ms: int) -> bool:
-        if skey in self.owed.get(hint_target, ()):
+    def _is_over_limit(self, hint_target: str, skey: bytes, wall_ms: int) -> bool:
+        if skey in self.pending.get(hint_target, ()):
             return False  # merging into an existing hint adds no row
         if self._bytes.get(hint_target, 0) >= self._config.hint_bytes_max:
             return True
@@ -195,30 +195,32 @@ class Hints:
             return decode_hint(record[CHECKSUM_BYTES:])
         # Quarantine a corrupt hint, so that it cannot block the delivery of the others.
         self._store.put(CORRUPT, skey, record)
-        self.give_up(skey)
+        self.abandon(skey)
         return None
 
-    def give_up(self, skey: bytes) -> None:
+    def abandon(self, skey: bytes) -> None:
         """Abandon a lost hint and schedule anti-entropy with all its targets."""
         self._store.delete(HINTS, skey)
         self.stats["hints_corrupt"] += 1
         self.events.append(("hint corrupt", skey.hex()))
-        for hint_target in [hint_target for hint_target, owed in self.owed.items() if skey in owed]:
-            self.leave(hint_target)
+        for hint_target in [
+            hint_target for hint_target, pending in self.pending.items() if skey in pending
+        ]:
+            self.request_repair(hint_target)
             self.drop(hint_target, skey)
 
-    def lose(self, start: bytes, end: bytes | None) -> None:
+    def handle_lost_range(self, start: bytes, end: bytes | None) -> None:
         """Schedule anti-entropy for the targets of hints lost from a key range.
 
         Some keys may have been rewritten since, with fewer targets.
         """
-        for hint_target, owed in list(self.owed.items()):
-            for skey in [skey for skey in owed if start <= skey and (end is None or skey < end)]:
+        for hint_target, pending in list(self.pending.items()):
+            for skey in [skey for skey in pending if start <= skey and (end is None or skey < end)]:
                 row = self.row(skey)
                 if row is None or hint_target not in row.hint_targets:
                     self.stats["hints_lost"] += 1
-                    self.leave(hint_target)
-                    if skey in self.owed.get(
+                    self.request_repair(hint_target)
+                    if skey in self.pending.get(
                         hint_target, ()
                     ):  # `row` drops a hint that it finds corrupt
                         self.drop(hint_target, skey)
@@ -233,17 +235,17 @@ class Hints:
 
     def _index(self, hint_target: str, skey: bytes, row: HintRow) -> None:
         self.unchanged.discard((hint_target, skey))
-        owed = self.owed.setdefault(hint_target, {})
+        pending = self.pending.setdefault(hint_target, {})
         size = len(row.obj) + ROW_OVERHEAD_BYTES
-        if skey not in owed:
+        if skey not in pending:
             self.stats["hints_created"] += 1
             partition = partition_of_storage_key(skey)
             partition_ids = self.partition_counts.setdefault(hint_target, {})
             partition_ids[partition] = partition_ids.get(partition, 0) + 1
-            if self.is_wrong(hint_target, partition):
-                self.astray[partition] = b""
-        self._bytes[hint_target] = self._bytes.get(hint_target, 0) + size - owed.get(skey, 0)
-        owed[skey] = size
+            if self.is_former_replica(hint_target, partition):
+                self.to_reroute[partition] = b""
+        self._bytes[hint_target] = self._bytes.get(hint_target, 0) + size - pending.get(skey, 0)
+        pending[skey] = size
         self.has_work = self._replica.turn.awake = True
         self._oldest[hint_target] = min(self._oldest.get(hint_target, row.since_ms), row.since_ms)
 
@@ -258,7 +260,7 @@ class Hints:
         self.stats["hints_delivered"] += 1
 
     def drop(self, hint_target: str, skey: bytes) -> None:
-        self._bytes[hint_target] -= self.owed[hint_target].pop(skey)
+        self._bytes[hint_target] -= self.pending[hint_target].pop(skey)
         partition_ids, partition = (
             self.partition_counts[hint_target],
             partition_of_storage_key(skey),
@@ -266,15 +268,15 @@ class Hints:
         partition_ids[partition] -= 1
         if not partition_ids[partition]:
             del partition_ids[partition]
-        if not self.owed[hint_target]:
+        if not self.pending[hint_target]:
             del (
-                self.owed[hint_target],
+                self.pending[hint_target],
                 self._bytes[hint_target],
                 self._oldest[hint_target],
                 self.partition_counts[hint_target],
             )
 
-    def is_wrong(self, hint_target: str, partition: int) -> bool:
+    def is_former_replica(self, hint_target: str, partition: int) -> bool:
         """Return whether a hint's target has stopped owning the partition (H5).
 
         A removed node remains the target while the ownership record lists it. Its hints count
@@ -317,7 +319,7 @@ class Hints:
                 keep(self._store, skey, encode_record(skey, row.obj))
             self._store.delete(HINTS, skey)
             for hint_target in [
-                hint_target for hint_target, owed in self.owed.items() if skey in owed
+                hint_target for hint_target, pending in self.pending.items() if skey in pending
             ]:
                 self.drop(hint_target, skey)
                 self.stats["hints_discarded"] += 1
@@ -326,21 +328,27 @@ class Hints:
     def discard(self) -> None:
         """Delete all hints."""
         self._store.delete_range(HINTS, b"", None)
-        self.stats["hints_discarded"] += sum(map(len, self.owed.values()))
-        for kept in (self.owed, self.partition_counts, self._bytes, self._oldest, self.astray):
-            kept.clear()
+        self.stats["hints_discarded"] += sum(map(len, self.pending.values()))
+        for index in (
+            self.pending,
+            self.partition_counts,
+            self._bytes,
+            self._oldest,
+            self.to_reroute,
+        ):
+            index.clear()
 
     def counts(self) -> dict[str, int]:
         """The number of pending hints per target."""
-        return {hint_target: len(owed) for hint_target, owed in sorted(self.owed.items())}
+        return {hint_target: len(pending) for hint_target, pending in sorted(self.pending.items())}
 
     def sizes(self) -> dict[str, int]:
         """The size of pending hints per target, in bytes."""
-        return {hint_target: self._bytes[hint_target] for hint_target in sorted(self.owed)}
+        return {hint_target: self._bytes[hint_target] for hint_target in sorted(self.pending)}
 
     def oldest(self) -> dict[str, int]:
         """A lower bound on the wall-clock time of each target's oldest hint, in ms."""
-        return {hint_target: self._oldest[hint_target] for hint_target in sorted(self.owed)}
+        return {hint_target: self._oldest[hint_target] for hint_target in sorted(self.pending)}
 
     def check(self) -> None:
         """Assert that the index matches the stored hints (H4). Reads every hint row."""
@@ -349,10 +357,12 @@ class Hints:
             assert intact(skey, record), "hint record"
             for hint_target in decode_hint(record[CHECKSUM_BYTES:]).hint_targets:
                 stored.setdefault(hint_target, []).append(skey)
-        indexed = {hint_target: sorted(owed) for hint_target, owed in self.owed.items() if owed}
+        indexed = {
+            hint_target: sorted(pending) for hint_target, pending in self.pending.items() if pending
+        }
         assert indexed == {hint_target: sorted(keys) for hint_target, keys in stored.items()}, "H4"
-        for hint_target, owed in self.owed.items():
-            partition_ids = Counter(partition_of_storage_key(skey) for skey in owed)
+        for hint_target, pending in self.pending.items():
+            partition_ids = Counter(partition_of_storage_key(skey) for skey in pending)
             assert partition_ids == self.partition_counts[hint_target], (
                 "H5: partitions with pending hints"
             )

@@ -122,11 +122,11 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
     send = HintDelivery._send
 
     def now_and_then(
-        self: HintDelivery, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int
+        self: HintDelivery, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int
     ) -> None:
         self._hints.has_work = self._replica.turn.awake = True
         if now_ms % 4_000 < 400:
-            send(self, hint_target, owed, now_ms, window)
+            send(self, hint_target, pending, now_ms, window)
 
     patcher.set(HintDelivery, "_send", now_and_then)
     patcher.set(Hints, "has_pending", lambda self, partition: False)

@@ -130,10 +130,10 @@ def hints_of_a_moved_home_dropped(patcher: Patcher) -> None:
 @bug("H5, riak_core#154", "I9", near=GIVEN_UP)
 def hints_of_a_removed_home_kept_for_it(patcher: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
-    real = HintDelivery._pass_on
+    real = HintDelivery._reroute_hint
 
     def pass_on(self: HintDelivery, partition: int, skey: bytes, row: HintRow) -> None:
         if not any(map(self._cluster.gone, row.hint_targets)):
             real(self, partition, skey, row)
 
-    patcher.set(HintDelivery, "_pass_on", pass_on)
+    patcher.set(HintDelivery, "_reroute_hint", pass_on)

@@ -61,7 +61,7 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
     """A delivered hint is deleted along with writes added to it during delivery."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
-        sent = self._sent.pop(message.req, None)
+        sent = self._in_flight.pop(message.req, None)
         if sent is None or sent[0] != sender:
             return
         hint_target, skey = sent[:2]
@@ -94,7 +94,7 @@ def hints_forgotten_at_restart(patcher: Patcher) -> None:
 
     def init(self: Hints, *args: Any) -> None:
         real(self, *args)
-        self.owed.clear()
+        self.pending.clear()
         self._bytes.clear()
         self._oldest.clear()
 
@@ -110,7 +110,7 @@ def hints_never_delivered(patcher: Patcher) -> None:
 @bug("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
 def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
     """Past the hint window or size limit, even required hints are acknowledged and dropped."""
-    real = Hints.take
+    real = Hints.add
 
     def take(
         self: Hints, skey: bytes, hint_target: str, obj: bytes, needed: bool, *rest: Any
@@ -118,7 +118,7 @@ def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
         real(self, skey, hint_target, obj, False, *rest)
         return True
 
-    patcher.set(Hints, "take", take)
+    patcher.set(Hints, "add", take)
 
 
 @bug("H3", "I5", "I1", "I10", near=FALLS)
@@ -131,13 +131,13 @@ def hint_kept_as_an_own_row(patcher: Patcher) -> None:
 
     patcher.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
 
-    patcher.set(Hints, "take", take)
+    patcher.set(Hints, "add", take)
 
 
 @bug("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
 def deletes_not_handed_off(patcher: Patcher) -> None:
     """A fallback node discards tombstones."""
-    real = Hints.take
+    real = Hints.add
 
     def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
         values = dvv.values_of(dvv.decode(obj))
@@ -145,7 +145,7 @@ def deletes_not_handed_off(patcher: Patcher) -> None:
             return True
         return real(self, skey, hint_target, obj, *rest)
 
-    patcher.set(Hints, "take", take)
+    patcher.set(Hints, "add", take)
 
 
 @bug(
@@ -157,10 +157,10 @@ def hints_sent_all_at_once(patcher: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
 
     def send(
-        self: HintDelivery, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int
+        self: HintDelivery, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int
     ) -> None:
-        flying = {skey for to, skey, _, _ in self._sent.values() if to == hint_target}
-        for skey in list(owed):
+        flying = {skey for to, skey, _, _ in self._in_flight.values() if to == hint_target}
+        for skey in list(pending):
             if skey not in flying:
                 self._deliver(hint_target, skey, now_ms)
 

@@ -45,11 +45,11 @@ def hot_key_keeps_its_hint(patcher: Patcher) -> None:
 @bug("H1", "I9", near=_distant)
 def identical_hint_taken_as_unchanged(patcher: Patcher) -> None:
     """A hint that refers to the local row is deleted although a later put wrote it again."""
-    real = Hints.keep_own
+    real = Hints.add_own
 
-    def keep_own(self: Hints, *args: Any) -> None:
+    def add_own(self: Hints, *args: Any) -> None:
         unchanged = set(self.unchanged)
         real(self, *args)
         self.unchanged |= unchanged
 
-    patcher.set(Hints, "keep_own", keep_own)
+    patcher.set(Hints, "add_own", add_own)

@@ -483,7 +483,7 @@ class Bounds(Checker):
         if (
             len(operations.pending) > config.pending_ops_max
             or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
-            or len(hint_delivery._sent) > config.hint_batch * peers
+            or len(hint_delivery._in_flight) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > QUESTIONS_KEPT * peers
             or len(replica.superseded_ids) > config.ids_max + len(replica.ids._ghosts)
@@ -493,8 +493,8 @@ class Bounds(Checker):
                 "I15",
                 b"",
                 f"{host.name} is over a limit: {len(operations.pending)} operations of "
-                f"{operations.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
-                f"{_walks(exchange)} walks, {len(exchange.asked)} questions, "
+                f"{operations.bytes_held} bytes, {len(hint_delivery._in_flight)} hints on the wire,"
+                f" {_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
 
@@ -524,7 +524,7 @@ class Bounds(Checker):
         left = {
             "operations": len(node.operations.pending),
             "bytes": node.operations.bytes_held,
-            "hints on the wire": len(node.hint_delivery._sent),
+            "hints on the wire": len(node.hint_delivery._in_flight),
             "walks": _walks(node.exchange),
         }
         return {what: count for what, count in left.items() if count}

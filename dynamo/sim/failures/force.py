@@ -243,8 +243,8 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
     """The acknowledgement of a hint is lost, so it is delivered again."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: m.ReplicateOk) -> None:
-        if message.req in self._sent and roll():
-            del self._sent[message.req]
+        if message.req in self._in_flight and roll():
+            del self._in_flight[message.req]
             self._hints.has_work = self._replica.turn.awake = True
         else:
             real(self, sender, message)
@@ -291,7 +291,7 @@ def _few_records(real: int, roll: Roll) -> int:
 POINTS: dict[str, Point] = {
     "silence comes early": Point(Operations, "add", _silence_comes_early, 0.2),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
-    "hint refused": Point(Hints, "_closed", _hint_refused, 0.5),
+    "hint refused": Point(Hints, "_is_over_limit", _hint_refused, 0.5),
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
     "overloaded": Point(Dispatch, "_admit", _overloaded, 0.05),
     "asks first": Point(Writes, "_as_retry_if_late", _asks_first, 1.0),

@@ -209,7 +209,7 @@ def test_write_in_a_lost_hint_is_restored_by_anti_entropy(found_by):
     hand.start(c)
     settled(hand)
     assert hand.hints(spare) == 0
-    assert hand.nodes[spare].hints.owed == {}
+    assert hand.nodes[spare].hints.pending == {}
     assert hand.values(c) == ["v"]
 
 

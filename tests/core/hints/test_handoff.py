@@ -177,7 +177,7 @@ def test_hint_updated_during_delivery_is_sent_again():
     )
     hand.run(150)
     skey = hand.skey()
-    hand.nodes[spare].hints.take(skey, hint_target, hand.nodes[a].replica.obj(skey), True, 0)
+    hand.nodes[spare].hints.add(skey, hint_target, hand.nodes[a].replica.obj(skey), True, 0)
     hand.lose = lambda src, dst, message: (src, dst) == (a, hint_target)
     hand.put(a, "v2", ms=170)
     hand.release()
@@ -264,13 +264,13 @@ def test_the_window_counts_from_the_oldest_undelivered_hint():
     hints = hand.nodes[spare].hints
     skeys = [hand.skey(f"x{i}") for i in range(3)]
     obj = b"\x91\x93\xc4\x0cAAAAAAAAAAAA\x01\x90"
-    assert hints.take(skeys[0], hint_target, obj, False, 1000)
-    assert hints.take(skeys[1], hint_target, obj, False, 1100)
-    assert not hints.take(skeys[2], hint_target, obj, False, 1101)
-    assert hints.take(skeys[0], hint_target, obj, False, 9999), (
+    assert hints.add(skeys[0], hint_target, obj, False, 1000)
+    assert hints.add(skeys[1], hint_target, obj, False, 1100)
+    assert not hints.add(skeys[2], hint_target, obj, False, 1101)
+    assert hints.add(skeys[0], hint_target, obj, False, 9999), (
         "merging into an existing hint adds no row"
     )
-    assert hints.take(skeys[2], hint_target, obj, True, 9999), (
+    assert hints.add(skeys[2], hint_target, obj, True, 9999), (
         "a hint needed for W is kept at any age"
     )
 
@@ -303,7 +303,7 @@ def test_corrupt_hint_does_not_occupy_the_only_delivery_slot():
     for key in keys:
         hand.put(hand.owners(key)[0], "v1", key=key)
     store = hand.stores[spare]
-    first = next(iter(hand.nodes[spare].hints.owed[hint_target]))
+    first = next(iter(hand.nodes[spare].hints.pending[hint_target]))
     store.put(HINTS, first, store.get(HINTS, first)[:-1] + b"?")
     store.commit()
     hand.start(hint_target)
@@ -417,7 +417,7 @@ def balanced(hand: Hand, name: str) -> bool:
 
 
 @pytest.fixture
-def astray(monkeypatch):
+def to_reroute(monkeypatch):
     """Five nodes; "k" was written with one replica down. Return (ring, target, fallback, other)."""
     hand, hint_target, _ = away(nodes=5)
     monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
@@ -427,9 +427,9 @@ def astray(monkeypatch):
     return hand, hint_target, spare, other
 
 
-def test_hint_for_a_replaced_target_goes_to_all_current_replicas(astray):
+def test_hint_for_a_replaced_target_goes_to_all_current_replicas(to_reroute):
     """riak_core#154: the target never returned, and its replacement never got the write."""
-    hand, hint_target, spare, other = astray
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
     hand.run(20)
@@ -437,12 +437,12 @@ def test_hint_for_a_replaced_target_goes_to_all_current_replicas(astray):
     assert hand.hints(spare) == 0
     assert hand.nodes[spare].inspection.hints()["rerouted"] == 1
     assert balanced(hand, spare)
-    assert not hand.nodes[spare].hints.astray
+    assert not hand.nodes[spare].hints.to_reroute
     hand.nodes[spare].check_rows()
 
 
-def test_rerouted_hint_is_not_sent_to_its_former_target(astray):
-    hand, hint_target, spare, other = astray
+def test_rerouted_hint_is_not_sent_to_its_former_target(to_reroute):
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
     hand.lose = lambda src, dst, message: dst == other and isinstance(message, m.Replicate)
@@ -457,10 +457,10 @@ def test_rerouted_hint_is_not_sent_to_its_former_target(astray):
     assert balanced(hand, spare)
 
 
-def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
+def test_hint_for_a_removed_node_waits_for_its_replacement(to_reroute):
     """H5 regression: it went to the remaining replicas, which already had it, leaving a write
     acknowledged by three nodes on two disks."""
-    hand, hint_target, spare, other = astray
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     remove(hand, hint_target)
     hand.run(50)
@@ -472,8 +472,8 @@ def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
     assert balanced(hand, spare)
 
 
-def test_hint_is_not_rerouted_while_its_target_is_still_a_replica(astray):
-    hand, hint_target, spare, other = astray
+def test_hint_is_not_rerouted_while_its_target_is_still_a_replica(to_reroute):
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     give(hand, (hint_target, b, other))
     hand.run(50)
@@ -481,8 +481,8 @@ def test_hint_is_not_rerouted_while_its_target_is_still_a_replica(astray):
     assert hand.nodes[spare].stats["hints_rerouted"] == 0
 
 
-def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(astray):
-    hand, hint_target, spare, other = astray
+def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(to_reroute):
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     moving = ring.proposal(1, ring.COPYING, (a, b), (a, other))
     for node in hand.nodes.values():
@@ -494,7 +494,7 @@ def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(astray):
 
 
 def test_rerouted_hint_marker_sends_the_local_row_to_all_replicas(monkeypatch):
-    """A marker from `keep_own` holds no object; it refers to the node's own row."""
+    """A marker from `add_own` holds no object; it refers to the node's own row."""
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -567,7 +567,7 @@ def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
     clock = dvv.decode(hand.nodes[a].replica.obj(skey))
     _, obj, *_, gone = node.replica.put(partition, skey, old, clock, dvv.context_of(clock), value)
     assert gone
-    node.hints.keep_own(skey, hint_target, 0, gone)
+    node.hints.add_own(skey, hint_target, 0, gone)
     hand.start(hint_target)
     hand.run(20)
     assert hand.values(hint_target) == ["v2"]
@@ -585,12 +585,12 @@ def test_hint_added_to_a_marker_includes_the_local_row():
     hints, skey = hand.nodes[a].hints, hand.skey()
     assert hints.counts() == {c: 1}
     assert hints.peek(skey) == b"", "the hint is only a marker"
-    assert hints.take(skey, c, hand.nodes[b].replica.obj(skey), True, 0)
+    assert hints.add(skey, c, hand.nodes[b].replica.obj(skey), True, 0)
     assert sorted(v[4] for v in dvv.values_of(dvv.decode(hints.peek(skey)))) == [b"v1", b"v2"]
 
 
-def test_fallback_that_becomes_a_replica_applies_its_hint_locally(astray):
-    hand, hint_target, spare, _ = astray
+def test_fallback_that_becomes_a_replica_applies_its_hint_locally(to_reroute):
+    hand, hint_target, spare, _ = to_reroute
     a, b, _ = hand.owners()
     give(hand, (spare, a))
     hand.run(20)
@@ -600,8 +600,8 @@ def test_fallback_that_becomes_a_replica_applies_its_hint_locally(astray):
     hand.nodes[spare].check_rows()
 
 
-def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(astray):
-    hand, hint_target, spare, _ = astray
+def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(to_reroute):
+    hand, hint_target, spare, _ = to_reroute
     give(hand, (spare,))
     hand.run(2)
     assert hand.values(spare) == ["v1"]
@@ -609,9 +609,9 @@ def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(ast
     assert balanced(hand, spare)
 
 
-def test_hint_is_kept_while_all_replicas_are_removed(astray):
+def test_hint_is_kept_while_all_replicas_are_removed(to_reroute):
     """The hint waits until the partition has new owners, and then goes to them."""
-    hand, hint_target, spare, other = astray
+    hand, hint_target, spare, other = to_reroute
     owners = hand.owners()
     for name in owners:
         remove(hand, name)
@@ -625,9 +625,9 @@ def test_hint_is_kept_while_all_replicas_are_removed(astray):
     assert hand.hints(spare) == 0
 
 
-def test_hints_are_rerouted_after_a_restart(astray):
+def test_hints_are_rerouted_after_a_restart(to_reroute):
     """H4, H5: stored hints are checked against the current ownership."""
-    hand, hint_target, spare, other = astray
+    hand, hint_target, spare, other = to_reroute
     a, b, _ = hand.owners()
     hand.kill(spare)
     give(hand, (a, b, other))
@@ -637,14 +637,14 @@ def test_hints_are_rerouted_after_a_restart(astray):
     assert hand.values(other) == ["v1"]
 
 
-def test_rerouting_is_bounded_per_step(astray):
-    hand, hint_target, spare, other = astray
+def test_rerouting_is_bounded_per_step(to_reroute):
+    hand, hint_target, spare, other = to_reroute
     hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
     obj = hints.peek(hand.skey())
     keys = [f"x{i}" for i in range(3_000)]
     keys = [key for key in keys if hand.partition(key) == hand.partition()][: 3 * REROUTE_ROWS]
     for key in keys:
-        hints.take(hand.skey(key), hint_target, obj, True, 0)
+        hints.add(hand.skey(key), hint_target, obj, True, 0)
     hand.hold = lambda src, dst, message: src == spare
     give(hand, (other,))
     counts = []
@@ -662,12 +662,12 @@ def test_rerouting_is_bounded_per_step(astray):
     assert balanced(hand, spare)
 
 
-def test_corrupt_hint_does_not_block_rerouting(astray):
-    hand, hint_target, spare, other = astray
+def test_corrupt_hint_does_not_block_rerouting(to_reroute):
+    hand, hint_target, spare, other = to_reroute
     hints, store = hand.nodes[spare].hints, hand.stores[spare]
     obj = hints.peek(hand.skey())
     key = next(f"x{i}" for i in range(99) if hand.partition(f"x{i}") == hand.partition())
-    hints.take(hand.skey(key), hint_target, obj, True, 0)
+    hints.add(hand.skey(key), hint_target, obj, True, 0)
     store.put(HINTS, hand.skey(), store.get(HINTS, hand.skey())[:-1] + b"?")
     store.commit()
     give(hand, (other,))

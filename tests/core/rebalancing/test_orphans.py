@@ -419,12 +419,12 @@ def test_rows_are_kept_while_a_put_is_in_flight(hand):
 
 
 def test_rows_are_kept_until_the_partitions_hints_are_delivered(hand):
-    """Hints carry superseded put ids, and may refer to these rows (`keep_own`)."""
+    """Hints carry superseded put ids, and may refer to these rows (`add_own`)."""
     hand.fill(3)
     hand.kill("n6")
     hand.run(400)
     hand.give(*NEW)
-    hand.nodes["n1"].hints.keep_own(hand.skey("v1"), "n6", 0)
+    hand.nodes["n1"].hints.add_own(hand.skey("v1"), "n6", 0)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.run(20)
     hand.start("n6")
@@ -500,7 +500,7 @@ def test_removed_replica_blocks_the_drop_until_replaced(hand):
 def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
     """O5: replicas refuse the rows, and the node purges them once it learns of the removal."""
     hand.fill(3)
-    hand.nodes["n1"].hints.take(
+    hand.nodes["n1"].hints.add(
         hand.skey("h"), "n6", hand.nodes["n1"].replica.obj(hand.skey("v1")), True, 0
     )
     hand.give("n4", "n5", "n6")
@@ -539,7 +539,7 @@ def test_removed_node_hands_over_its_hints_as_rows(hand):
     hand.run(100)
     value = (b"another put.....", 0, 0, 0, b"hinted")
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
-    hand.nodes["n6"].hints.take(hand.skey("h"), "n1", obj, True, 0)
+    hand.nodes["n6"].hints.add(hand.skey("h"), "n1", obj, True, 0)
     hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
     hand.wish("n6", REMOVED, FORCED)
     hand.run(100)
@@ -554,7 +554,7 @@ def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     keys = hand.fill(3)
     hand.kill("n3")
     hand.run(400)
-    hand.nodes["n1"].hints.keep_own(hand.skey("v1"), "n3", 0)
+    hand.nodes["n1"].hints.add_own(hand.skey("v1"), "n3", 0)
     hand.wish("n1", LEAVING)
     hand.run(300)
     assert hand.nodes["n1"].cluster.status("n1") == LEAVING
