@@ -77,7 +77,7 @@ def one_actor(monkeypatch) -> None:
 
     monkeypatch.setattr(Replica, "assign_dot", mint)
     monkeypatch.setattr(Replica, "retire_if_peer_ahead", lambda *args: None)
-    monkeypatch.setattr(Replica, "seen", lambda *args: 0)
+    monkeypatch.setattr(Replica, "detect_reused_dot", lambda *args: 0)
 
 
 def forgotten_key() -> Hand:
@@ -129,7 +129,7 @@ def test_put_is_reissued_when_an_acknowledgement_reveals_amnesia(monkeypatch):
     for name in hand.owners():
         assert hand.values(name) == ["v1", "v2", "v3", "v4"]
 
-    monkeypatch.setattr(Replica, "seen", lambda *args: 0)
+    monkeypatch.setattr(Replica, "detect_reused_dot", lambda *args: 0)
     monkeypatch.setattr(Replica, "retire_if_peer_ahead", lambda *args: None)
     hand, answer = rolled_back()
     assert isinstance(answer, m.PutOk)

@@ -29,7 +29,7 @@ from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
-from dynamo.core.rows.kept import keep
+from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, encode_record, intact
@@ -316,7 +316,7 @@ class Hints:
             if row is None:
                 continue
             if row.obj:  # otherwise it refers to the local row, which is also kept
-                keep(self._store, skey, encode_record(skey, row.obj))
+                quarantine_row(self._store, skey, encode_record(skey, row.obj))
             self._store.delete(HINTS, skey)
             for hint_target in [
                 hint_target for hint_target, pending in self.pending.items() if skey in pending

@@ -29,14 +29,14 @@ def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
         return []
 
 
-def keep(store: Store, skey: bytes, record: bytes) -> bool:
+def quarantine_row(store: Store, skey: bytes, record: bytes) -> bool:
     """Merge a row into the ASIDE space and return whether its key is new there."""
-    held = store.get(ASIDE, skey)
-    if held is not None:
-        merged = dvv.merge(clock_of(skey, held), clock_of(skey, record))
+    stored = store.get(ASIDE, skey)
+    if stored is not None:
+        merged = dvv.merge(clock_of(skey, stored), clock_of(skey, record))
         record = encode_record(skey, dvv.encode(merged))
     store.put(ASIDE, skey, record)
-    return held is None
+    return stored is None
 
 
 def without_covered(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:

@@ -20,7 +20,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
 from dynamo.core.rows.identity import Identity
-from dynamo.core.rows.kept import keep
+from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import Trees
@@ -56,7 +56,7 @@ class Replica:
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `gaps`
-        self._find_fading()
+        self._rebuild_expiry_index()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = Trees()  # filled by `recount`
         # Quarantined rows that have not been repaired from another replica yet.
@@ -64,7 +64,7 @@ class Replica:
             skey: None for skey, _ in store.scan(CORRUPT) if store.get(OBJECTS, skey) is None
         }
 
-    def _find_fading(self) -> None:
+    def _rebuild_expiry_index(self) -> None:
         """Rebuild the expiry index if it is incomplete: an early release wrote it, or rows were
         lost.
         """
@@ -77,9 +77,9 @@ class Replica:
         self._now = now_ms
         self.ids.begin_step(now_ms)
 
-    def counts_toward_r(self, partition: int, skey: bytes, held: bytes) -> bool:
-        """Whether `held` counts toward R. The absence of a quarantined row does not."""
-        return self.identity.counts(partition) and (held != b"" or skey not in self.missing)
+    def counts_toward_r(self, partition: int, skey: bytes, stored: bytes) -> bool:
+        """Whether `stored` counts toward R. The absence of a quarantined row does not."""
+        return self.identity.counts(partition) and (stored != b"" or skey not in self.missing)
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class Replica:
         """Move a partition's rows aside for review, schedule a resync and return their number."""
         rows = 0
         for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
-            keep(self._store, skey, record)
+            quarantine_row(self._store, skey, record)
             self._remove(skey, record)
             rows += 1
         self.trees.drop(partition)
@@ -277,7 +277,7 @@ class Replica:
     ) -> StoredPut:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
         superseded: list[bytes] = []
-        if update is None and clock and (actor := self._follow(partition, clock, context)):
+        if update is None and clock and (actor := self._overwrite_actor(partition, clock, context)):
             n = context[actor] + 1
             new: dvv.Clock = []
             for known, count, values in clock:
@@ -286,7 +286,7 @@ class Replica:
                     superseded.append(lost[dvv.PUT_ID])
             self.ids.remember_all(superseded, partition, skey)
         else:
-            purged_actor = self.identity.retired_actors.of_key(skey)
+            purged_actor = self.identity.retired_actors.actor_for_key(skey)
             new, actor, n = self.assign_dot(
                 partition, clock, context, value, update, separate_actor, purged_actor
             )
@@ -296,7 +296,7 @@ class Replica:
             self.expiry_index.note(skey, new, self.superseded_ids, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, superseded
 
-    def _follow(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
+    def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
 
         That is true of nearly every overwrite. `assign_dot` gives the same result three times
@@ -310,7 +310,7 @@ class Replica:
                 return b""
             if not own and actor.startswith(prefix):
                 own = actor
-        return b"" if own in self.identity.retired_actors.met else own
+        return b"" if own in self.identity.retired_actors.reappeared else own
 
     def merge(
         self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes] = ()
@@ -325,18 +325,18 @@ class Replica:
     def accept(
         self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes], actor: bytes
     ) -> tuple[bytes, int]:
-        """Merge an object just written by `actor`. Return the row and the result of `seen`.
+        """Merge an object just written by `actor`. Return the row and any reused counter.
 
         If a dot was reused, the object is rejected, because merging would treat its value as
         superseded.
         """
         old = self.record(skey)
-        held = old[CHECKSUM_BYTES:]
-        if held == obj and not superseded:  # else the row may hold an id that must be hidden
+        stored = old[CHECKSUM_BYTES:]
+        if stored == obj and not superseded:  # else the row may hold an id that must be hidden
             return obj, 0
         theirs = dvv.decode(obj)
-        mine = dvv.decode(held) if held else []
-        if (at := self._successor(partition, mine, theirs)) >= 0:
+        mine = dvv.decode(stored) if stored else []
+        if (at := self._overwriting_entry(partition, mine, theirs)) >= 0:
             if superseded:
                 self.ids.remember_all(superseded, partition, skey)
             if mine:
@@ -352,20 +352,20 @@ class Replica:
                 self.expiry_index.note(skey, theirs, self.superseded_ids, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:
-            seen = self.seen(mine, theirs, actor)
+            seen = self.detect_reused_dot(mine, theirs, actor)
             if seen:
                 self.stats["dots_used_twice"] += 1
-                return held, seen
+                return stored, seen
         self.ids.remember_all(superseded, partition, skey)
         merged = dvv.merge(mine, theirs)
         if not self.retire_if_peer_ahead(partition, mine, theirs):
             merged, _ = self.apply_superseded(skey, mine, merged)
         if merged == mine:
-            return held, 0
+            return stored, 0
         self.expiry_index.note(skey, merged, self.superseded_ids, self._now)
         return self._write(skey, old, dvv.encode(merged)), 0
 
-    def _successor(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
+    def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
         """The index of the entry whose single new value replaces the whole row, or -1.
 
         Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
@@ -399,9 +399,9 @@ class Replica:
         """
         prefix = self.identity.prefix(partition)
         for actor, n, values in theirs:
-            if actor.startswith(prefix) and n > (held := dvv.counter(mine, actor)):
-                if self.identity.retired_actors.meet(
-                    actor, n, _seems_purged(partition, held, values)
+            if actor.startswith(prefix) and n > (counter := dvv.counter(mine, actor)):
+                if self.identity.retired_actors.note_reappearance(
+                    actor, n, _seems_purged(partition, counter, values)
                 ):
                     continue
                 self.identity.retire(partition, "amnesia")
@@ -419,8 +419,10 @@ class Replica:
         """
         prefix = self.identity.prefix(partition)
         for actor, n in context.items():
-            if actor.startswith(prefix) and n > (held := dvv.counter(clock, actor)):
-                if self.identity.retired_actors.meet(actor, n, _seems_purged(partition, held, [])):
+            if actor.startswith(prefix) and n > (counter := dvv.counter(clock, actor)):
+                if self.identity.retired_actors.note_reappearance(
+                    actor, n, _seems_purged(partition, counter, [])
+                ):
                     continue
                 self.identity.retire(partition, "a context has a higher counter")
                 self.stats["foresight"] += 1
@@ -486,7 +488,7 @@ class Replica:
                     self.ids.retain_while_stored(put_id, skey)
         return clock
 
-    def seen(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
+    def detect_reused_dot(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
         """Detect a reused dot. Return the local counter for `actor` if so, and otherwise 0.
 
         If that counter already covers the new dot but the value was never seen here, the
@@ -500,8 +502,12 @@ class Replica:
         if prior < n or not values:
             return 0
         put_id = values[0][dvv.PUT_ID]
-        held = next(v for a, _, v in mine if a == actor)
-        if put_id in self.superseded_ids or put_id in dvv.ids_of(mine) or (prior == n and not held):
+        stored = next(v for a, _, v in mine if a == actor)
+        if (
+            put_id in self.superseded_ids
+            or put_id in dvv.ids_of(mine)
+            or (prior == n and not stored)
+        ):
             return 0
         return prior
 
@@ -513,15 +519,15 @@ class Replica:
                 "misplaced row"
             )
             trees.change(skey, tree_hash(record), 1)
-        held = self.trees.pack()
+        stored = self.trees.pack()
         summed = {
             partition: tree
             for partition, tree in trees.pack().items()
             if self.trees.known(partition)
         }
-        assert held == summed, "M1: a tree is the sum of the rows of its partition"
+        assert stored == summed, "M1: a tree is the sum of the rows of its partition"
 
 
-def _seems_purged(partition: int, held: int, values: list[dvv.Value]) -> bool:
+def _seems_purged(partition: int, counter: int, values: list[dvv.Value]) -> bool:
     """Whether a local actor has no entry in the row, and no values in an incoming clock."""
-    return not held and not values and partition != HINT_PARTITION
+    return not counter and not values and partition != HINT_PARTITION

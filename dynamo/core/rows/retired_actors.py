@@ -25,14 +25,14 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
 
 PURGED_MAX = 50_000  # records of purged actors
-MET_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
+REAPPEARED_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
 UNKNOWN = 0  # the final counter of an actor that must not be resumed
 
-# Keys in META. Releases before 0.5.0 read only KEY, and never continue an actor listed there.
-KEY = b"buried/"  # actor in `met` -> b"1" and its final counter
+# Keys in META. Releases before 0.5.0 read only the first, and never continue its actors.
+REAPPEARED_PREFIX = b"buried/"  # actor in `reappeared` -> b"1" and its final counter
 _PURGED = b"purged/"  # purged actor -> _RECORD
 _OVERFLOWED = b"purged overflow"
-_RECORD = Struct(">Q8s")  # the final counter, and the key's hash if `of_key` applies
+_RECORD = Struct(">Q8s")  # the final counter, and the key's hash if `actor_for_key` applies
 _NO_KEY = bytes(8)
 
 
@@ -47,27 +47,29 @@ class RetiredActors:
         self._store = store
         self._purged: OrderedDict[bytes, bytes] = OrderedDict()  # actor -> _RECORD, oldest first
         self._by_key: dict[bytes, bytes] = {}  # key hash -> actor
-        self.met: dict[bytes, int] = {}  # actor -> final counter, while a row has the actor
+        self.reappeared: dict[bytes, int] = {}  # actor -> final counter, while a row has the actor
         self.overflowed = store.get(META, _OVERFLOWED) is not None  # a record has been dropped
         for key, record in store.scan(META, _PURGED, _PURGED + b"\xff" * 13):
             self._index(key[len(_PURGED) :], record)
-        for key, record in list(store.scan(META, KEY, KEY + b"\xff" * 13)):
-            actor = key[len(KEY) :]
+        for key, record in list(
+            store.scan(META, REAPPEARED_PREFIX, REAPPEARED_PREFIX + b"\xff" * 13)
+        ):
+            actor = key[len(REAPPEARED_PREFIX) :]
             if record:
-                self.met[actor] = int.from_bytes(record[1:], "big")
+                self.reappeared[actor] = int.from_bytes(record[1:], "big")
             else:  # purged by a release before 0.5.0
                 store.delete(META, key)
                 self._record(actor, UNKNOWN, _NO_KEY)
 
     def __len__(self) -> int:
-        return len(self._purged) + len(self.met)
+        return len(self._purged) + len(self.reappeared)
 
     def final(self, actor: bytes) -> int | None:
         """Return an actor's last purged counter, UNKNOWN, or None if there is no record."""
         record = self._purged.get(actor)
-        return self.met.get(actor) if record is None else _RECORD.unpack(record)[0]
+        return self.reappeared.get(actor) if record is None else _RECORD.unpack(record)[0]
 
-    def of_key(self, skey: bytes) -> bytes:
+    def actor_for_key(self, skey: bytes) -> bytes:
         """Return the local actor that was the only one in a key's purged row, or b""."""
         return self._by_key.get(_hash(skey), b"") if self._by_key else b""
 
@@ -86,7 +88,7 @@ class RetiredActors:
                 self.overflowed = True
                 self._store.put(META, _OVERFLOWED, b"")
 
-    def meet(self, actor: bytes, n: int, may_be_purged: bool) -> bool:
+    def note_reappearance(self, actor: bytes, n: int, may_be_purged: bool) -> bool:
         """Return whether a purge explains a local actor's counter `n`, which its row lacks.
 
         If so, the actor is about to reappear in the row, and its record is kept until it is resumed
@@ -97,18 +99,18 @@ class RetiredActors:
             final = UNKNOWN
         if final is None or UNKNOWN < final < n:
             return False
-        if actor not in self.met:
-            if len(self.met) >= MET_MAX:
+        if actor not in self.reappeared:
+            if len(self.reappeared) >= REAPPEARED_MAX:
                 return False
             self.remove(actor)
-            self.met[actor] = final
-            self._store.put(META, KEY + actor, b"1" + final.to_bytes(8, "big"))
+            self.reappeared[actor] = final
+            self._store.put(META, REAPPEARED_PREFIX + actor, b"1" + final.to_bytes(8, "big"))
         return True
 
     def remove(self, actor: bytes) -> None:
         """Drop an actor's record, if there is one."""
-        if self.met.pop(actor, None) is not None:
-            self._store.delete(META, KEY + actor)
+        if self.reappeared.pop(actor, None) is not None:
+            self._store.delete(META, REAPPEARED_PREFIX + actor)
         if (record := self._purged.pop(actor, None)) is not None:
             self._store.delete(META, _PURGED + actor)
             key_hash = _RECORD.unpack(record)[1]
@@ -116,8 +118,8 @@ class RetiredActors:
                 del self._by_key[key_hash]
 
     def forget(self, prefix: bytes) -> None:
-        """Drop the actors in `met` that belong to a retired generation."""
-        for actor in [actor for actor in self.met if actor.startswith(prefix)]:
+        """Drop the actors in `reappeared` that belong to a retired generation."""
+        for actor in [actor for actor in self.reappeared if actor.startswith(prefix)]:
             self.remove(actor)
 
     def _record(self, actor: bytes, final: int, key_hash: bytes) -> None:

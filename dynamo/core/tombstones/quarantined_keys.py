@@ -26,7 +26,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.kept import clock_of, has_live_value, keep, without_covered
+from dynamo.core.rows.kept import clock_of, has_live_value, quarantine_row, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.tombstones.marks import Marks
@@ -63,7 +63,7 @@ class Aside:
 
     def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
-        self.kept += keep(self._store, skey, encode_record(skey, dvv.encode(clock)))
+        self.kept += quarantine_row(self._store, skey, encode_record(skey, dvv.encode(clock)))
         self._replica.purge(skey, record)
 
     def run(self, now_ms: int) -> None:

@@ -147,5 +147,5 @@ def removed_node_believed(patcher: Patcher) -> None:
 @bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
 def old_actor_continued(patcher: Patcher) -> None:
     """An actor resumes its counter from a stale context."""
-    patcher.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
+    patcher.set(RetiredActors, "note_reappearance", lambda self, actor, n, may_be_purged: True)
     patcher.set(RetiredActors, "final", lambda self, actor: None)

@@ -172,7 +172,7 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
 
 def _never_notice_amnesia(patcher: Patcher) -> None:
     patcher.set(Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False)
-    patcher.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
+    patcher.set(Replica, "detect_reused_dot", lambda self, mine, theirs, actor: 0)
 
 
 # --- Contexts -------------------------------------------------------------------------------------
@@ -210,7 +210,7 @@ def nothing_superseded(patcher: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     patcher.set(dvv, "discard", lambda clock, context: clock)
     patcher.set(
-        Replica, "_follow", lambda self, partition, clock, context: b""
+        Replica, "_overwrite_actor", lambda self, partition, clock, context: b""
     )  # it bypasses `discard`
 
 

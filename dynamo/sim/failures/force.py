@@ -295,7 +295,7 @@ POINTS: dict[str, Point] = {
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
     "overloaded": Point(Dispatch, "_admit", _overloaded, 0.05),
     "asks first": Point(Writes, "_as_retry_if_late", _asks_first, 1.0),
-    "actor retired": Point(Replica, "assign_dot", _actor_retired, 0.05, around="_follow"),
+    "actor retired": Point(Replica, "assign_dot", _actor_retired, 0.05, around="_overwrite_actor"),
     "owner left out": Point(Fanout, "replicate", _owner_left_out, 0.3),
     "answer lost": Point(Replies, "reply", _answer_lost, 0.05),
     "repair first": Point(Reads, "start", _repair_first, 0.5),

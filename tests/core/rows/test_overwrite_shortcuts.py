@@ -44,8 +44,8 @@ def history(seed: int) -> list[Any]:
 @pytest.mark.parametrize("seed", range(10))
 def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = history(seed)
-    monkeypatch.setattr(Replica, "_follow", lambda *_: b"")
-    monkeypatch.setattr(Replica, "_successor", lambda *_: -1)
+    monkeypatch.setattr(Replica, "_overwrite_actor", lambda *_: b"")
+    monkeypatch.setattr(Replica, "_overwriting_entry", lambda *_: -1)
     assert history(seed) == expected
 
 

@@ -70,7 +70,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
 def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
     monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
-    monkeypatch.setattr(Replica, "seen", lambda self, mine, theirs, actor: 0)
+    monkeypatch.setattr(Replica, "detect_reused_dot", lambda self, mine, theirs, actor: 0)
     monkeypatch.setattr(
         Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False
     )

@@ -22,7 +22,7 @@ from dynamo.client.encoding.codec import AUTO
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
-from dynamo.core.rows.kept import keep
+from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
 from dynamo.net.addresses import Address
 from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
@@ -232,7 +232,7 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     hand.run(200)
     (row,) = hand.nodes["n1"].aside.page("")["rows"]
     assert row["key"] == hand.full("other").hex()
-    assert not keep(store, skey, encode_record(skey, obj)), "only one row is kept per key"
+    assert not quarantine_row(store, skey, encode_record(skey, obj)), "only one row is kept per key"
 
 
 def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(

@@ -137,7 +137,7 @@ def test_a_context_that_grew_under_an_earlier_release_shrinks(monkeypatch):
         hand.kill("n1")
         for key, _ in list(store.scan(META, b"purged/", b"purged0")):
             store.delete(META, key)
-            store.put(META, retired_actors.KEY + key.removeprefix(b"purged/"), b"")
+            store.put(META, retired_actors.REAPPEARED_PREFIX + key.removeprefix(b"purged/"), b"")
         store.commit()
         hand.start("n1")
         hand.settle()
