@@ -457,9 +457,9 @@ class Node:
         """Move rows to their replicas, and purge those that are deleted or expired."""
         hints, exchange = self.hints, self.exchange
         self.hint_delivery.run(now_ms, self.throttle.backoff)
-        doubted = self.replica.identity.take_doubted()
-        if doubted:
-            for partition in doubted:
+        unsynced = self.replica.identity.take_unsynced()
+        if unsynced:
+            for partition in unsynced:
                 exchange.watch(partition)
             exchange.look_soon(now_ms, exchange.peer_progress.peers)
         if hints.needs_repair:

@@ -17,7 +17,7 @@ from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
-from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -196,7 +196,7 @@ def test_dot_replicated_before_a_failed_commit_is_not_reused(monkeypatch):
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["v1", "v2", "v3"]
 
-    monkeypatch.setattr(Identity, "rename", lambda self: None)
+    monkeypatch.setattr(ReplicaIdentity, "new_incarnation", lambda self: None)
     hand = power_fails_during_a_commit()
     hand.settle()
     replica_values = [hand.values(name) for name in hand.owners()]
@@ -496,7 +496,7 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
     assert all(node.ready for node in hand.nodes.values())
     assert hand.read(hand.owners()[1]) == ["v2"]
 
-    monkeypatch.setattr(Identity, "counts", lambda self, partition: True)
+    monkeypatch.setattr(ReplicaIdentity, "counts_toward_r", lambda self, partition: True)
     _, answer = wiped_reader()
     assert [payload for _, payload in answer.values] == [b"v1"], (
         "the bug allows a stale read after an acknowledged write"

@@ -88,7 +88,7 @@ class Usage:
             if len(start) < 2 or partition >= table.partitions:
                 raise ValueError(f"cursor {cursor[:16]!r} is in no partition")
             is_replica = self._cluster.name in table.registers[partition].readers
-            if not is_replica or not self._replica.identity.counts(partition):
+            if not is_replica or not self._replica.identity.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue
             for skey, record in self._store.scan(

@@ -120,7 +120,7 @@ class Gaps:
                 elif space != CORRUPT:
                     replica.trees.begin(partition)
                 if space != TREES and not self._is_alone(partition):
-                    replica.identity.doubt(partition)
+                    replica.identity.mark_unsynced(partition)
 
     def _is_alone(self, partition: int) -> bool:
         """Return whether this node is the partition's only remaining replica."""
@@ -163,11 +163,13 @@ class Gaps:
             if not self._is_alone(partition):
                 replica.identity.set_synced(partition, False)
             self._open(partition)
-        if len(replica.identity.lapsed) > LAPSED_MAX:
-            replica.identity.lapsed.clear()  # only needed while their puts are in flight
-        replica.identity.lapsed.update(dict.fromkeys(map(replica.identity.prefix, partition_ids)))
+        if len(replica.identity.lost_prefixes) > LAPSED_MAX:
+            replica.identity.lost_prefixes.clear()  # only needed while their puts are in flight
+        replica.identity.lost_prefixes.update(
+            dict.fromkeys(map(replica.identity.prefix, partition_ids))
+        )
         if len(partition_ids) > RETIRED_MAX:
-            replica.identity.rename()
+            replica.identity.new_incarnation()
         else:
             for partition in partition_ids:
                 replica.identity.retire(partition, "rows lost")

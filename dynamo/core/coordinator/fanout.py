@@ -301,7 +301,7 @@ class Fanout:
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
-        elif op.at_most_once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
+        elif op.at_most_once and op.actor[:PREFIX_BYTES] in replica.identity.lost_prefixes:
             # Rows have since been lost here, and the receiver's state may include this update.
             self._operations.close(op)
             op.on_deadline()

@@ -189,7 +189,9 @@ class Scanning:
         lack writes that the others have acknowledged since (F1).
         """
         register = self._table.registers[partition]
-        if self._me not in register.readers or not self._replica.identity.counts(partition):
+        if self._me not in register.readers or not self._replica.identity.counts_toward_r(
+            partition
+        ):
             return 0
         return (register.ver << 2 | register.phase) << 8 | len(register.readers)
 

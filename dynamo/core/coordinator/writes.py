@@ -300,7 +300,7 @@ class Writes:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.register.next and self._me not in op.register.readers:
             return False
-        return self._replica.identity.counts(op.partition)
+        return self._replica.identity.counts_toward_r(op.partition)
 
     def _start_id_lookup(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""

@@ -37,7 +37,7 @@ from dynamo.core.rows.trust import Trust
 PREFIX_BYTES = 6  # the part of an actor that identifies its store and partition
 FORMER_MAX = 8
 
-Name = tuple[bytes, dict[int, int]]  # an incarnation, and its actor generation per partition
+Incarnation = tuple[bytes, dict[int, int]]  # an incarnation, and its actor generation per partition
 
 
 def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
@@ -45,7 +45,7 @@ def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
     return blake2b(name, digest_size=PREFIX_BYTES, key=incarnation).digest()
 
 
-class Identity:
+class ReplicaIdentity:
     """A replica's actors, boot number and per-partition sync flags."""
 
     def __init__(self, context: NodeContext, ids: PutIds) -> None:
@@ -57,10 +57,10 @@ class Identity:
         self.stats = context.stats
         self._ids = ids
         self._prefixes: dict[int, bytes] = {}
-        self._doubted: dict[int, None] = {}  # partitions that became unsynced in this step
-        self.has_work = False  # `_doubted` has entries, or the first new data was just stored
+        self._to_resync: dict[int, None] = {}  # partitions that became unsynced in this step
+        self.has_work = False  # `_to_resync` has entries, or the first new data was just stored
         self.trust = Trust()
-        self.lapsed: dict[bytes, None] = {}  # of actors whose rows were lost from disk
+        self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(context.store)
         self._open()
 
@@ -74,28 +74,30 @@ class Identity:
         self._retired: dict[int, int] = msgspec.msgpack.decode(
             get(META, b"retired") or b"\x80", type=dict[int, int]
         )
-        self._former = msgspec.msgpack.decode(get(META, b"former") or b"\x90", type=list[Name])
+        self._former = msgspec.msgpack.decode(
+            get(META, b"former") or b"\x90", type=list[Incarnation]
+        )
         # A persistent store that started empty.
         self.is_new = not self._incarnation and self._store.durability != "memory"
         if not self._incarnation or self._store.unclean:
-            self.renew()
+            self.reset()
         elif self._store.may_have_lost_unsynced or self._store.undeleted:
-            self.rename()
+            self.new_incarnation()
         self._synced = bytearray(get(META, b"synced") or bytes(whole))
         assert len(self._synced) == whole, "the number of partitions is fixed for a store's life"
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Retire all actors and mark all partitions unsynced.
 
         After losing writes, this store could reuse a dot that a peer holds, and it cannot know what
         it is missing.
         """
-        self.rename()
+        self.new_incarnation()
         self.trust.renewed = True
         self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 
-    def rename(self) -> None:
+    def new_incarnation(self) -> None:
         """Start a new incarnation with new actors, and mark the put id history incomplete."""
         if self._incarnation:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
@@ -106,18 +108,18 @@ class Identity:
         self._store.put(META, b"incarnation", self._incarnation)
         self._store.put(META, b"retired", msgspec.msgpack.encode(self._retired))
 
-    def disown(self) -> None:
+    def forget_former(self) -> None:
         """Forget earlier incarnations: if this disk is a clone, they belong to the original."""
         self._remember([])
 
-    def _remember(self, former: list[Name]) -> None:
+    def _remember(self, former: list[Incarnation]) -> None:
         self._former = former
         self._store.put(META, b"former", msgspec.msgpack.encode(former))
 
     def roll_back(self) -> None:
         """Recover from a rollback by replacing all actors and resyncing every partition."""
-        self.renew()
-        self._doubted.update(dict.fromkeys(range(self._config.partitions)))
+        self.reset()
+        self._to_resync.update(dict.fromkeys(range(self._config.partitions)))
 
     def set_boot(self, boot: int) -> None:
         """Raise and store the boot number (see `rollback`)."""
@@ -162,14 +164,14 @@ class Identity:
         """Return whether the partition has synced since it last could have missed data."""
         return bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
-    def counts(self, partition: int) -> bool:
+    def counts_toward_r(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
         return self.trust.vouched and bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
-    def doubt(self, partition: int) -> None:
+    def mark_unsynced(self, partition: int) -> None:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""
         self._synced[partition >> 3] &= ~(1 << (partition & 7))
-        self._doubted[partition] = None
+        self._to_resync[partition] = None
         self.has_work = self.turn.awake = True
 
     @property
@@ -178,7 +180,7 @@ class Identity:
         return bytes(self._synced)
 
     def set_synced(self, partition: int, synced: bool) -> None:
-        if synced and partition not in self._doubted:  # a sync from before `doubt` does not count
+        if synced and partition not in self._to_resync:  # an earlier sync does not count
             self._synced[partition >> 3] |= 1 << (partition & 7)
         else:
             self._synced[partition >> 3] &= ~(1 << (partition & 7))
@@ -188,22 +190,22 @@ class Identity:
         """Mark a partition as unsynced and queue it for anti-entropy."""
         if self.synced(partition):
             self.set_synced(partition, False)
-        self._doubted[partition] = None
+        self._to_resync[partition] = None
 
     def forget(self, partition: int) -> None:
         """Clear the sync state of a partition that this node has dropped."""
-        self._doubted.pop(partition, None)
+        self._to_resync.pop(partition, None)
         self.set_synced(partition, False)
 
     def forget_all(self) -> None:
         """Clear the sync state of every partition."""
-        self._doubted.clear()
+        self._to_resync.clear()
         self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 
-    def take_doubted(self) -> list[int]:
+    def take_unsynced(self) -> list[int]:
         """The partitions that became unsynced since the last call."""
         self.has_work = False
-        doubted = list(self._doubted)
-        self._doubted.clear()
-        return doubted
+        unsynced = list(self._to_resync)
+        self._to_resync.clear()
+        return unsynced

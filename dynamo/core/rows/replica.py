@@ -19,7 +19,7 @@ from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
-from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.retired_actors import UNKNOWN
@@ -51,7 +51,7 @@ class Replica:
         self.ids = PutIds(context, self.obj)
         # The same dict: every read and merge consults it.
         self.superseded_ids = self.ids.superseded_ids
-        self.identity = Identity(context, self.ids)
+        self.identity = ReplicaIdentity(context, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
@@ -79,7 +79,9 @@ class Replica:
 
     def counts_toward_r(self, partition: int, skey: bytes, stored: bytes) -> bool:
         """Whether `stored` counts toward R. The absence of a quarantined row does not."""
-        return self.identity.counts(partition) and (stored != b"" or skey not in self.missing)
+        return self.identity.counts_toward_r(partition) and (
+            stored != b"" or skey not in self.missing
+        )
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -131,7 +133,7 @@ class Replica:
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(partition, missing_rows=1)
         self.stats["records_corrupt"] += 1
-        self.identity.doubt(partition)
+        self.identity.mark_unsynced(partition)
         self.identity.set_synced(partition, False)
         self.identity.retire(partition, "corrupt record")
 
@@ -446,7 +448,9 @@ class Replica:
         retired = self.identity.retired_actors
         recorded = {actor: final for actor in actors if (final := retired.final(actor))}
         unrecorded = (
-            self.unresumable(partition, clock, actors) if self.identity.counts(partition) else []
+            self.unresumable(partition, clock, actors)
+            if self.identity.counts_toward_r(partition)
+            else []
         )
         return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)
 

@@ -271,7 +271,7 @@ class Ballots:
         """Return whether this node must currently abstain for the partition (V7)."""
         if self._me not in self._cluster.table.registers[
             partition
-        ].cur or not self._replica.identity.counts(partition):
+        ].cur or not self._replica.identity.counts_toward_r(partition):
             return True
         return bool(self._unsure[partition]) and self.now_ms < self._new_ms + ABSTAIN_MS
 

@@ -77,8 +77,9 @@ class Rollback:
         self._held_back = self._duplicates.silent
         if self._held_back:
             if not self._trust.renewed:
-                self._replica.identity.rename()  # the original may still use the old actors
-            self._replica.identity.disown()
+                # The original may still use the old actors.
+                self._replica.identity.new_incarnation()
+            self._replica.identity.forget_former()
         if self._met and not self._held_back:
             self._begin_to_serve()
         else:
@@ -144,7 +145,7 @@ class Rollback:
                 self._meet_others()
             elif not self._trust.vouched and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
-                self._replica.identity.rename()
+                self._replica.identity.new_incarnation()
                 self._begin_to_serve(alone=True)
         if self._duplicates.news is not None:
             self._overtake(self._duplicates.news, now_ms)

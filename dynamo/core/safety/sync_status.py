@@ -51,7 +51,7 @@ class SyncStatus:
 
     def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self._replica.identity.counts(partition) and partition not in self.open
+        return self._replica.identity.counts_toward_r(partition) and partition not in self.open
 
     def lacks(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""

@@ -342,7 +342,7 @@ class TombstoneGC:
         if self._hints.has_pending(partition):
             return HINTED
         if self._cluster.name in register.cur:
-            return 0 if self._replica.identity.counts(partition) else UNSYNCED
+            return 0 if self._replica.identity.counts_toward_r(partition) else UNSYNCED
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
         return BUSY if busy else 0
@@ -450,7 +450,7 @@ class TombstoneGC:
             register.epoch == (ver, phase)
             and not register.next
             and self._cluster.name in register.cur
-            and self._replica.identity.counts(partition)
+            and self._replica.identity.counts_toward_r(partition)
             and not self._hints.has_pending(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )

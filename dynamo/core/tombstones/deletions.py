@@ -223,7 +223,7 @@ class Deletions:
                 watch is not None
                 and bool(watch.partition_mask >> partition & 1)
                 and message.mark >= watch.marks[partition]
-                and self._replica.identity.counts(partition)
+                and self._replica.identity.counts_toward_r(partition)
             )
             rows = list(self._known(message.keys))
             self._outbox.append(

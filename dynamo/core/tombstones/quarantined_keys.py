@@ -95,7 +95,7 @@ class Aside:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         partition = partition_of_storage_key(skey)
         owner = self._cluster.name in self._cluster.table.registers[partition].cur
-        if owner and not self._replica.identity.counts(partition):
+        if owner and not self._replica.identity.counts_toward_r(partition):
             self._waits = True
             return True
         return has_live_value(self._unknown(skey, record))

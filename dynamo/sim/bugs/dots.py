@@ -15,7 +15,7 @@ from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
-from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
@@ -94,13 +94,13 @@ def actor_survives_its_row(patcher: Patcher) -> None:
 )
 def unclean_start_unnoticed(patcher: Patcher) -> None:
     """A store that lost its last writes is opened as if it had lost none."""
-    real = Identity._open
+    real = ReplicaIdentity._open
 
-    def opened(self: Identity) -> None:
+    def opened(self: ReplicaIdentity) -> None:
         self._store.unclean = False
         real(self)
 
-    patcher.set(Identity, "_open", opened)
+    patcher.set(ReplicaIdentity, "_open", opened)
 
 
 @bug(
@@ -121,13 +121,13 @@ def unclean_start_unnoticed(patcher: Patcher) -> None:
 )
 def power_cut_unnoticed(patcher: Patcher) -> None:
     """A store ignores that peers may have writes that it lost in a power failure."""
-    real = Identity._open
+    real = ReplicaIdentity._open
 
-    def opened(self: Identity) -> None:
+    def opened(self: ReplicaIdentity) -> None:
         self._store.may_have_lost_unsynced = False
         real(self)
 
-    patcher.set(Identity, "_open", opened)
+    patcher.set(ReplicaIdentity, "_open", opened)
 
 
 @bug(
@@ -150,9 +150,9 @@ def rollback_unnoticed(patcher: Patcher) -> None:
 @bug("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
 def actors_named_alike(patcher: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
-    patcher.set(Identity, "prefix", lambda self, partition: b"always")
+    patcher.set(ReplicaIdentity, "prefix", lambda self, partition: b"always")
     patcher.set(Replica, "assign_dot", _with_same_bytes(Replica.assign_dot, lambda partition: True))
-    patcher.set(Identity, "retire", lambda self, partition, why: None)
+    patcher.set(ReplicaIdentity, "retire", lambda self, partition, why: None)
     _never_notice_amnesia(patcher)
 
 

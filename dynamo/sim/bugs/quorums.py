@@ -17,7 +17,7 @@ from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.core.quorum.write_quorum import WriteQuorum
-from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import FALLS, FORWARDS, LATE, LONELY, LOSSY, RACES, near
@@ -213,7 +213,7 @@ def empty_stand_in_counts(patcher: Patcher) -> None:
 )
 def blank_owner_counts(patcher: Patcher) -> None:
     """A 'not found' from a freshly wiped node counts towards the read quorum."""
-    patcher.set(Identity, "counts", lambda self, partition: True)
+    patcher.set(ReplicaIdentity, "counts_toward_r", lambda self, partition: True)
 
 
 @bug("R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY))

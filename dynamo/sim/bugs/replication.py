@@ -22,7 +22,7 @@ from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.recount import LIFE, Recount
 from dynamo.core.rows.replica import Replica
@@ -285,13 +285,13 @@ def trees_keep_lost_rows(patcher: Patcher) -> None:
 )
 def loss_not_written_down(patcher: Patcher) -> None:
     """The loss of a block is forgotten on restart."""
-    real = Identity.set_synced
+    real = ReplicaIdentity.set_synced
 
-    def set_synced(self: Identity, partition: int, synced: bool) -> None:
-        if synced or partition not in self._doubted:
+    def set_synced(self: ReplicaIdentity, partition: int, synced: bool) -> None:
+        if synced or partition not in self._to_resync:
             real(self, partition, synced)
 
-    patcher.set(Identity, "set_synced", set_synced)
+    patcher.set(ReplicaIdentity, "set_synced", set_synced)
 
 
 @bug(

@@ -150,7 +150,7 @@ class Reach(Checker):
 
     def _counts(self, name: str, partition: int) -> bool:
         node = self.world.hosts[name].node
-        return node is not None and node.replica.identity.counts(partition)
+        return node is not None and node.replica.identity.counts_toward_r(partition)
 
     @staticmethod
     def _level(asked: int, own: int, owners: int) -> int:

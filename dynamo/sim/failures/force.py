@@ -222,7 +222,7 @@ def _partition_doubted(real: Real, roll: Roll) -> Real:
         if roll():
             partition = now_ms % self._config.partitions
             self.identity.set_synced(partition, False)
-            self.identity._doubted[partition] = None
+            self.identity._to_resync[partition] = None
             self.identity.has_work = self.turn.awake = True
 
     return begin_step

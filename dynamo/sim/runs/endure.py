@@ -88,7 +88,7 @@ class Endure:
             name
             for name in there
             if (node := self._world.hosts[name].node) is not None
-            and node.replica.identity.counts(partition)
+            and node.replica.identity.counts_toward_r(partition)
         ]
         return len(there) >= w and len(synced) >= max(r, needed)
 

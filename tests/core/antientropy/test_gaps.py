@@ -86,7 +86,7 @@ def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     hand.stores[b].damage(OBJECTS, *partition_bounds(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
     assert isinstance(answer, m.Failed), "an existing key must not be reported as absent"
-    assert not hand.nodes[b].replica.identity.counts(hand.partition(key))
+    assert not hand.nodes[b].replica.identity.counts_toward_r(hand.partition(key))
     hand.heal()
     settled(hand)
     assert hand.read(b, key=key, r=1) == [f"v-{key}"]

@@ -55,7 +55,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     before = hand.stores[a].get(3, b"incarnation")
     node = hand.start(a)
     assert node.cluster.closed[0] == m.NOT_READY
-    assert not node.replica.identity.counts(hand.partition())
+    assert not node.replica.identity.counts_toward_r(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(5)
     assert node.cluster.closed is None, "it serves after a round trip"

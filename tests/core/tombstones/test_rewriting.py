@@ -121,7 +121,7 @@ def test_a_context_stays_short_although_every_write_has_a_new_actor():
     hand = ring_in_hand(3, partitions=1)
     context, lengths = b"", []
     for _ in range(PURGED_ACTORS_MAX + 3):
-        hand.nodes["n1"].replica.identity.rename()  # as after a crash
+        hand.nodes["n1"].replica.identity.new_incarnation()  # as after a crash
         context = write(hand, "n1", context)
         lengths.append(len(peek(context)))
         purge(hand)
