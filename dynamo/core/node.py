@@ -551,7 +551,7 @@ class Node:
     @property
     def ready(self) -> bool:
         """Whether all local partitions are synced, so that this node counts in every read."""
-        return self.exchange.ready and self.replica.trust.vouched
+        return self.exchange.ready and self.replica.trust.confirmed
 
     def check(self) -> None:
         """Assert the inexpensive invariants. The simulator calls this after every step."""

@@ -190,7 +190,7 @@ class Inspection:
             "cluster": self._ring_name,
             "version": VERSION,
             "build": self.build,
-            "ready": self._exchange.ready and self._replica.trust.vouched,
+            "ready": self._exchange.ready and self._replica.trust.confirmed,
             "draining": self._cluster.draining,
             "door": self.door,
             "boot": replica.identity.boot,
@@ -262,7 +262,7 @@ class Inspection:
         trees = self._replica.trees
         return {
             "node": self._name,
-            "ready": self._exchange.ready and self._replica.trust.vouched,
+            "ready": self._exchange.ready and self._replica.trust.confirmed,
             "hints": sum(owed.values()),
             "owed": owed,
             "roots": {str(partition): f"{root:016x}" for partition, root in trees.roots().items()},

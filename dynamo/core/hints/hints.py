@@ -229,7 +229,7 @@ class Hints:
         self._store.put(HINTS, skey, encode_record(skey, _encode(row)))
         if groups.is_grouped(skey_key(skey)):
             groups.mark_in_use(self._store, self._replica.turn)
-        self._replica.trust.grown = True
+        self._replica.trust.has_new_data = True
         for hint_target in row.hint_targets:
             self._index(hint_target, skey, row)
 

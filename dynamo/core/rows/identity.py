@@ -32,7 +32,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.retired_actors import RetiredActors
-from dynamo.core.rows.trust import Trust
+from dynamo.core.rows.trust import DiskTrust
 
 PREFIX_BYTES = 6  # the part of an actor that identifies its store and partition
 FORMER_MAX = 8
@@ -59,7 +59,7 @@ class ReplicaIdentity:
         self._prefixes: dict[int, bytes] = {}
         self._to_resync: dict[int, None] = {}  # partitions that became unsynced in this step
         self.has_work = False  # `_to_resync` has entries, or the first new data was just stored
-        self.trust = Trust()
+        self.trust = DiskTrust()
         self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(context.store)
         self._open()
@@ -93,7 +93,7 @@ class ReplicaIdentity:
         it is missing.
         """
         self.new_incarnation()
-        self.trust.renewed = True
+        self.trust.has_new_actors = True
         self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 
@@ -166,7 +166,7 @@ class ReplicaIdentity:
 
     def counts_toward_r(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self.trust.vouched and bool(self._synced[partition >> 3] & 1 << (partition & 7))
+        return self.trust.confirmed and bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
     def mark_unsynced(self, partition: int) -> None:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""

@@ -149,8 +149,8 @@ class Replica:
         self.net_bytes += CHECKSUM_BYTES + len(obj) - len(old)
         if self.watched:
             self.written.append(skey)
-        if not self.trust.grown:
-            self.trust.grown = self.identity.has_work = self.turn.awake = True
+        if not self.trust.has_new_data:
+            self.trust.has_new_data = self.identity.has_work = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:
             self._store.delete(CORRUPT, skey)
         if old:

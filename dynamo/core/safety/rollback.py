@@ -71,19 +71,21 @@ class Rollback:
         self._beat_due_ms = context.started_ms + self._beat_ms
         self._wait_ms = min(WAIT_MS, context.config.suspicion_ms)
         self._due_ms = context.started_ms + self._wait_ms
-        self._met = (self._trust.renewed and not self._trust.cautious) or not self._others()
+        self._met = (
+            self._trust.has_new_actors and not self._trust.may_have_missed_gc
+        ) or not self._others()
         self._gossip.asking = not self._met
         # The rollback check waits until the check for a duplicate process has finished.
         self._held_back = self._duplicates.silent
         if self._held_back:
-            if not self._trust.renewed:
+            if not self._trust.has_new_actors:
                 # The original may still use the old actors.
                 self._replica.identity.new_incarnation()
             self._replica.identity.forget_former()
         if self._met and not self._held_back:
             self._begin_to_serve()
         else:
-            self._trust.ask()
+            self._trust.await_confirmation()
             self._cluster.vouch(False)
 
     def _begin(self, number: int) -> None:
@@ -102,7 +104,7 @@ class Rollback:
         if alone:
             self._trust.serve_alone()
         else:
-            self._trust.vouch()
+            self._trust.confirm()
         self._cluster.vouch(True)
 
     def _meet_others(self) -> None:
@@ -132,8 +134,8 @@ class Rollback:
         held = self._cluster.lives[self._cluster.name]
         if held is not self._item:
             self._meet(held, now_ms)
-        if self._is_heard() and self._trust.grown and now_ms >= self._beat_due_ms:
-            self._trust.grown = False
+        if self._is_heard() and self._trust.has_new_data and now_ms >= self._beat_due_ms:
+            self._trust.has_new_data = False
             self._beat_due_ms = now_ms + self._beat_ms
             self._count(self._next_epoch() if self._met else self._item.number + 1)
         if self._cluster.gone(self._cluster.name):
@@ -143,7 +145,7 @@ class Rollback:
             told = sum(name in self._gossip.told for name in others)
             if told >= min(quorum(len(others)), VOUCHERS):
                 self._meet_others()
-            elif not self._trust.vouched and now_ms >= self._due_ms:
+            elif not self._trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
                 self._replica.identity.new_incarnation()
                 self._begin_to_serve(alone=True)
@@ -151,7 +153,7 @@ class Rollback:
             self._overtake(self._duplicates.news, now_ms)
             self._duplicates.news = None
         self._report_if_empty()
-        if self._trust.vouched and self._cluster.confirmed:
+        if self._trust.confirmed and self._cluster.confirmed:
             self._duplicates.admit(self._item.number, not self._met)
 
     def _overtake(self, claim: m.Claim, now_ms: int) -> None:
@@ -168,7 +170,7 @@ class Rollback:
     def _meet(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""
         self._note_if_empty(now_ms)
-        if not self._trust.renewed:
+        if not self._trust.has_new_actors:
             self.remembered = held
             self._replica.stats["rolled_back"] += 1
             self._replica.events.append(("rolled back", self._item.number, held.number))
@@ -203,6 +205,10 @@ class Rollback:
         due_ms = self._duplicates.next_due_ms()
         if self._duplicates.silent:
             return due_ms
-        if not self._trust.vouched:
+        if not self._trust.confirmed:
             return min(due_ms, self._due_ms)
-        return min(due_ms, self._beat_due_ms) if self._is_heard() and self._trust.grown else due_ms
+        return (
+            min(due_ms, self._beat_due_ms)
+            if self._is_heard() and self._trust.has_new_data
+            else due_ms
+        )

@@ -77,7 +77,7 @@ class Marks:
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         trust = self._replica.trust
-        trust.cautious = bool(self._asked or (self._base and trust.renewed))
+        trust.may_have_missed_gc = bool(self._asked or (self._base and trust.has_new_actors))
 
     def asked(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
@@ -127,7 +127,7 @@ class Marks:
         elif self._gone and not cluster.gone(cluster.name):  # an empty node reuses the name
             self._gone = False
             self.missed.clear()
-        if not cluster.newly_collected or not replica.trust.vouched:
+        if not cluster.newly_collected or not replica.trust.confirmed:
             return
         for partition in cluster.newly_collected:
             mark = cluster.collected[str(partition)].number
@@ -153,7 +153,7 @@ class Marks:
             self.lift(partition, mark + AHEAD)
         elif not self._settled and self._has_others(partition):
             self._set_aside(partition)
-        elif self._settled and not self._replica.trust.alone:
+        elif self._settled and not self._replica.trust.lacks_quorum:
             return  # a running member took part in the sweep; check again next time
         self.answer(partition, mark)
         self._cluster.turn.sync = True
@@ -163,7 +163,7 @@ class Marks:
         cluster = self._cluster
         writers = cluster.table.writers(partition)
         others = [name for name in writers if name != cluster.name and not cluster.gone(name)]
-        return bool(others) and not self._replica.trust.alone
+        return bool(others) and not self._replica.trust.lacks_quorum
 
     def hear(self, partition: int, mark: int) -> None:
         """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
