@@ -327,9 +327,9 @@ class Node:
         if replica.watched:
             self.watching.run()
         if detector.peers_not_up:
-            replica.ids.hold_ids()
-        if now_ms >= replica.ids.forget_due_ms:
-            replica.ids.forget_ids()
+            replica.ids.extend_retention()
+        if now_ms >= replica.ids.expire_due_ms:
+            replica.ids.expire()
         if len(self.events) > EVENTS_MAX:
             del self.events[:-EVENTS_MAX]
         self._sync, turn.sync = turn.sync, False
@@ -501,7 +501,7 @@ class Node:
         ):
             if other is not None and other < due:
                 due = other
-        if self.replica.ids.forget_due_ms < due:
+        if self.replica.ids.expire_due_ms < due:
             other = self.replica.ids.next_due_ms()
             if other is not None and other < due:
                 due = other

@@ -336,7 +336,7 @@ def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, m
     assert lost() == ["acked", "other"]
 
     monkeypatch.setattr(PutIds, "_has_row", lambda *args: True)
-    monkeypatch.setattr(PutIds, "doubt_ids", lambda *args: None)
+    monkeypatch.setattr(PutIds, "forget_for_row", lambda *args: None)
     assert lost() == ["other"], "the bug loses the acknowledged value"
 
 
@@ -688,7 +688,7 @@ def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
         "the ids then expire"
     )
 
-    monkeypatch.setattr(PutIds, "hold_ids", lambda self: None)
+    monkeypatch.setattr(PutIds, "extend_retention", lambda self: None)
     hints_without_ids(monkeypatch)
     hand = retried_put(away_ms=3000, timeout_ms_max=1000)
     hand.settle()

@@ -112,7 +112,7 @@ class Gaps:
         self._heard.append((space, start, end))
         replica.has_lost_rows = True
         if space in (OBJECTS, HINTS, IDS):
-            replica.ids.miss_ids()
+            replica.ids.mark_incomplete_in_memory()
         if space == OBJECTS or (self._starting and space in (CORRUPT, TREES)):
             for partition in partitions_between(start, end, self._partitions):
                 if space == OBJECTS and (replica.trees.loaded or not self._starting):
@@ -146,7 +146,7 @@ class Gaps:
         while self._heard:
             space, start, end = self._heard.pop(0)
             if space in (OBJECTS, HINTS, IDS):
-                replica.ids.keep_missed()
+                replica.ids.persist_incomplete()
             if space in settled:
                 settled[space](start, end)
             replica.stats["ranges_lost"] += 1
@@ -173,7 +173,7 @@ class Gaps:
         else:
             for partition in partition_ids:
                 replica.identity.retire(partition, "rows lost")
-        replica.ids.doubt_ids_between(start, end, partition_ids)
+        replica.ids.forget_for_range(start, end, partition_ids)
         for skey, _ in list(self._store.scan(FADING, start, end)):
             if self._store.get(OBJECTS, skey) is None:
                 replica.expiry_index.drop(skey)

@@ -11,7 +11,7 @@ a second register assignment could undo a later one. Therefore:
     * A client sends an update to one node and retries it only there, unless it is certain that
       nothing was done (`client.protocol.engine`).
     * That node finds the put id in its row or among the superseded ids. If it may have lost the id
-      since the update began, it reports an unknown outcome (`PutIds.knows_ids`).
+      since the update began, it reports an unknown outcome (`PutIds.is_complete_since`).
     * A node that is not a replica forwards an update once, to one replica, or acts as the fallback
       immediately. It reports an unknown outcome for a retry, because either node may have the first
       attempt. It does so even if it has become a replica since, because forwarding stores nothing.

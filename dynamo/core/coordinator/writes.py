@@ -149,7 +149,7 @@ class Writes:
             if op.at_most_once:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
-                self._replica.ids.lose_ids(op.partition)
+                self._replica.ids.mark_incomplete(op.partition)
             fallback = partial(self._coordinate_as_fallback, op)
             self._forwarding.forward(client, checked, skey, deadline_ms, register, fallback)
 
@@ -181,7 +181,7 @@ class Writes:
             return False
         if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it was the fallback for the first attempt, and is now a replica
-        return not replica.ids.knows_ids(op.partition, earliest_ms)
+        return not replica.ids.is_complete_since(op.partition, earliest_ms)
 
     def _create_operation(
         self,

@@ -51,7 +51,7 @@ from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
+from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import Marks
@@ -425,7 +425,7 @@ class RowHandover:
         self.stats["orphans_taken"] += len(objs)
         self._cluster.turn.sync = True
         store = int.from_bytes(self._replica.identity.incarnation[:6], "big") | 1
-        for put_id in message.dead[:TOLD_MAX] if message.store == store else ():  # O6
+        for put_id in message.dead[:IDS_PER_RESPONSE_MAX] if message.store == store else ():  # O6
             self._replica.ids.remember(put_id, partition)
         self._outbox.append((sender, m.Offered(req, store, want)))
 

@@ -102,7 +102,7 @@ class ReplicaIdentity:
         if self._incarnation:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
         self._incarnation = self._rng.randbytes(16)
-        self._ids.lose_ids()
+        self._ids.mark_incomplete()
         self._retired = {}
         self._prefixes.clear()
         self._store.put(META, b"incarnation", self._incarnation)

@@ -127,9 +127,9 @@ class Replica:
         self._store.put(CORRUPT, skey, record)
         self._store.delete(OBJECTS, skey)
         self.expiry_index.drop(skey)
-        self.ids.doubt_ids(skey)
+        self.ids.forget_for_row(skey)
         self.missing[skey] = None
-        self.ids.lose_ids()
+        self.ids.mark_incomplete()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(partition, missing_rows=1)
         self.stats["records_corrupt"] += 1
@@ -181,7 +181,7 @@ class Replica:
             self._remove(skey, record)
             rows += 1
         self.trees.drop(partition)
-        self.ids.lose_ids(partition)
+        self.ids.mark_incomplete(partition)
         self.identity.begin_generation(
             partition
         )  # the recorded final counters are as old as the rows
@@ -195,7 +195,7 @@ class Replica:
         partition returned.
         """
         self.identity.begin_generation(partition)
-        self.ids.lose_ids(partition)  # the ids that its rows hold
+        self.ids.mark_incomplete(partition)  # the ids that its rows hold
         start, end = ring.partition_range(partition)
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(CORRUPT, start, end)

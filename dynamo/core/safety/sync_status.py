@@ -27,7 +27,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.quorum import levels
-from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
+from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Ballots, Held
 
@@ -144,7 +144,7 @@ class SyncStatus:
             if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in put_ids):
                 raise Malformed("put ids must be 16 bytes long")
             if partition in wanted:
-                self._heard[partition, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
+                self._heard[partition, sender] = dict.fromkeys(put_ids[:IDS_PER_RESPONSE_MAX])
 
     def heard(self, partition: int, sender: str) -> Collection[bytes]:
         """A peer's buffered put ids, which have not been applied yet."""

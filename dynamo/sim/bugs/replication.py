@@ -463,7 +463,7 @@ def no_limit_to_operations(patcher: Patcher) -> None:
 @bug("I15", "I15", near=near(ids_max=8))
 def put_ids_kept_for_ever(patcher: Patcher) -> None:
     """The ids of superseded puts accumulate without limit."""
-    patcher.set(PutIds, "forget_ids", lambda self: None)
+    patcher.set(PutIds, "expire", lambda self: None)
 
 
 @bug("a generation that does not rise", "I11", near=FALLS)

@@ -486,7 +486,7 @@ class Bounds(Checker):
             or len(hint_delivery._in_flight) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > QUESTIONS_KEPT * peers
-            or len(replica.superseded_ids) > config.ids_max + len(replica.ids._ghosts)
+            or len(replica.superseded_ids) > config.ids_max + len(replica.ids._still_stored)
             or len(node.events) > EVENTS_MAX
         ):
             self.oracle.accuse(

@@ -250,7 +250,7 @@ def test_retry_is_not_applied_again_after_put_ids_are_lost():
     hand.run(2)
     hand.kill("n1")
     node = hand.start("n1")
-    assert not node.replica.ids.knows_ids(hand.partition(), hand.now - 1)
+    assert not node.replica.ids.is_complete_since(hand.partition(), hand.now - 1)
     hand.run(400)
     assert isinstance(hand.put("n1", "first", put_id="p1", attempt=1, ms=60), m.PutOk)
     settled(hand)

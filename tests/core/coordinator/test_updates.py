@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.rows.put_ids import FORGET_EVERY_MS, FORGOTTEN_MIN
+from dynamo.core.rows.put_ids import EXPIRE_BATCH_MIN, EXPIRE_EVERY_MS
 from dynamo.core.values import convergent, dvv
 from dynamo.core.values.convergent import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
 from tests.support.hand import Hand
@@ -365,11 +365,11 @@ def test_put_ids_expire_in_bounded_batches():
     assert len(node.replica.superseded_ids) == 1_000
     left = [1_000]
     while left[-1]:
-        hand.run(FORGET_EVERY_MS)
+        hand.run(EXPIRE_EVERY_MS)
         left.append(len(node.replica.superseded_ids))
-        share = max(FORGOTTEN_MIN, left[-2] * FORGET_EVERY_MS // term_ms)
+        share = max(EXPIRE_BATCH_MIN, left[-2] * EXPIRE_EVERY_MS // term_ms)
         assert left[-2] - left[-1] <= share
-    assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "put ids must eventually expire"
+    assert len(left) < 4 * term_ms // EXPIRE_EVERY_MS, "put ids must eventually expire"
 
 
 def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
