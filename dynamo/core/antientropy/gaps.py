@@ -13,7 +13,7 @@ The lost keys are unknown, but the Merkle tree gives their number (`Trees.short`
     OBJECTS      each affected partition is handled as for a corrupt row (see `Replica`)
     HINTS        anti-entropy with the target replicas is scheduled early
     IDS          this node cannot tell whether a put was applied
-    FADING       the expiry index is rebuilt with the trees (see `recount`)
+    EXPIRY       the expiry index is rebuilt with the trees (see `recount`)
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost
@@ -36,7 +36,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
     CORRUPT,
-    FADING,
+    EXPIRY,
     HINTS,
     IDS,
     META,
@@ -55,7 +55,7 @@ NAMES = {
     OBJECTS: "keys",
     HINTS: "hints",
     IDS: "put ids",
-    FADING: "expiry index entries",
+    EXPIRY: "expiry index entries",
     TREES: "trees",
     CORRUPT: "quarantined records",
     ASIDE: "rows kept for review",
@@ -138,7 +138,7 @@ class Gaps:
         settled: dict[int, Callable[[bytes, bytes | None], None]] = {
             OBJECTS: self._lose_rows,
             IDS: replica.ids.restore_ids,
-            FADING: self._lose_lines,
+            EXPIRY: self._lose_lines,
             CORRUPT: self._lose_corrupt,
             PURGED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._unowed.append((start, end)),
@@ -174,7 +174,7 @@ class Gaps:
             for partition in partition_ids:
                 replica.identity.retire(partition, "rows lost")
         replica.ids.forget_for_range(start, end, partition_ids)
-        for skey, _ in list(self._store.scan(FADING, start, end)):
+        for skey, _ in list(self._store.scan(EXPIRY, start, end)):
             if self._store.get(OBJECTS, skey) is None:
                 replica.expiry_index.drop(skey)
         self._keep()

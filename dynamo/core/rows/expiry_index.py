@@ -1,6 +1,6 @@
 """An index of deleted and expiring rows, so that `collection` need not scan every row.
 
-Each entry (`Line`) is written in the same transaction as its row:
+Each entry (`ExpiryEntry`) is written in the same transaction as its row:
 
     storage key -> boot | changed_ms | ends_wall_ms | since_wall_ms          4 x i64
 
@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable
 from struct import Struct
 from typing import Any, NamedTuple
 
-from dynamo.core.base.spaces import FADING, META
+from dynamo.core.base.spaces import EXPIRY, META
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
@@ -26,12 +26,12 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-NOTED = b"fading"  # META key, present while the index is complete
+INDEX_COMPLETE = b"fading"  # META key, present while the index is complete
 
-_LINE = Struct(">4q")
+_ENTRY = Struct(">4q")
 
 
-class Line(NamedTuple):
+class ExpiryEntry(NamedTuple):
     """An index entry: when a row last changed and when it expires."""
 
     changed_ms: int
@@ -52,9 +52,9 @@ class PartitionIndex:
         self.ends_wall_ms = self.since_wall_ms = NEVER_MS
         self._next = (NEVER_MS, NEVER_MS)
 
-    def see(self, line: Line) -> None:
+    def include(self, entry: ExpiryEntry) -> None:
         """Include an entry in the bounds."""
-        _, ends_ms, since_ms = line
+        _, ends_ms, since_ms = entry
         self.ends_wall_ms = min(self.ends_wall_ms, ends_ms)
         self.since_wall_ms = min(self.since_wall_ms, since_ms)
         self._next = (min(self._next[0], ends_ms), min(self._next[1], since_ms))
@@ -76,48 +76,48 @@ class ExpiryIndex:
         self._boot = boot
         self._began_ms = 0
         self.partitions: dict[int, PartitionIndex] = {}
-        self.blank: dict[int, None] = {}  # partitions that may lack entries until rescanned
-        for skey, line in store.scan(FADING):
-            self._count(skey, self._read(line))
+        self.incomplete: dict[int, None] = {}  # partitions that may lack entries until rescanned
+        for skey, entry in store.scan(EXPIRY):
+            self._count(skey, self._read(entry))
 
     def begin(self, now_ms: int) -> None:
         """Record the start time of this run."""
         self._began_ms = now_ms
 
-    def _read(self, line: bytes) -> Line:
-        boot, *rest = _LINE.unpack(line)
-        return Line(*rest) if boot == self._boot else Line(self._began_ms, *rest[1:])
+    def _read(self, entry: bytes) -> ExpiryEntry:
+        boot, *rest = _ENTRY.unpack(entry)
+        return ExpiryEntry(*rest) if boot == self._boot else ExpiryEntry(self._began_ms, *rest[1:])
 
-    def _count(self, skey: bytes, line: Line) -> None:
+    def _count(self, skey: bytes, entry: ExpiryEntry) -> None:
         partition = self.partitions.setdefault(partition_of_storage_key(skey), PartitionIndex())
         partition.rows += 1
-        partition.see(line)
+        partition.include(entry)
 
     # --- updates on each row change
 
-    def note(self, skey: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
+    def update(self, skey: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
         """Update the index for a row that now holds `clock`."""
-        times = dvv.fading(clock, superseded)
+        times = dvv.expiry_times(clock, superseded)
         if times is None:
             if self.partitions:
                 self.drop(skey)
             return
-        known = self.partitions and self._store.get(FADING, skey)
-        # A client may request any TTL, so cap the times to fit into `_LINE`.
-        line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
-        self._store.put(FADING, skey, _LINE.pack(self._boot, *line))
+        known = self.partitions and self._store.get(EXPIRY, skey)
+        # A client may request any TTL, so cap the times to fit into `_ENTRY`.
+        entry = ExpiryEntry(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
+        self._store.put(EXPIRY, skey, _ENTRY.pack(self._boot, *entry))
         if known:
-            self.partitions[partition_of_storage_key(skey)].see(line)
+            self.partitions[partition_of_storage_key(skey)].include(entry)
         else:
-            self._count(skey, line)
+            self._count(skey, entry)
 
     def drop(self, skey: bytes) -> None:
         """Remove the entry of a row that was purged or has a permanent value again."""
         number = partition_of_storage_key(skey)
         partition = self.partitions.get(number)
-        if partition is None or self._store.get(FADING, skey) is None:
+        if partition is None or self._store.get(EXPIRY, skey) is None:
             return
-        self._store.delete(FADING, skey)
+        self._store.delete(EXPIRY, skey)
         partition.rows -= 1
         if not partition.rows:
             del self.partitions[number]
@@ -125,11 +125,11 @@ class ExpiryIndex:
     def drop_partition(self, partition: int) -> None:
         """Remove a partition's entries."""
         if self.partitions.pop(partition, None) is not None:
-            self._store.delete_range(FADING, *ring.partition_range(partition))
+            self._store.delete_range(EXPIRY, *ring.partition_range(partition))
 
     def clear(self) -> None:
         """Remove all entries."""
-        self._store.delete_range(FADING, b"", None)
+        self._store.delete_range(EXPIRY, b"", None)
         self.partitions.clear()
 
     # --- rebuilding entries lost to corruption
@@ -138,35 +138,37 @@ class ExpiryIndex:
         """Recount partitions that lost entries and mark them for rebuilding."""
         for partition in partition_ids:
             self.partitions.pop(partition, None)
-            for skey, line in self._store.scan(FADING, *ring.partition_range(partition)):
-                self._count(skey, self._read(line))
-            self.blank[partition] = None
-        self._store.delete(META, NOTED)
+            for skey, entry in self._store.scan(EXPIRY, *ring.partition_range(partition)):
+                self._count(skey, self._read(entry))
+            self.incomplete[partition] = None
+        self._store.delete(META, INDEX_COMPLETE)
 
-    def renew(self, rows: Iterable[tuple[bytes, bytes]], superseded: Any, now_ms: int) -> None:
+    def rebuild(self, rows: Iterable[tuple[bytes, bytes]], superseded: Any, now_ms: int) -> None:
         """Write any missing entries for these rows."""
         for skey, record in rows:
-            if self._store.get(FADING, skey) is None and intact(skey, record):
-                self.note(skey, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
+            if self._store.get(EXPIRY, skey) is None and intact(skey, record):
+                self.update(skey, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
 
     def finish(self, unread: Collection[int]) -> None:
         """Finish rebuilding, except for partitions that have not been read yet."""
-        if self.blank:
-            self.blank = {partition: None for partition in self.blank if partition in unread}
-            if not self.blank:
-                self._store.put(META, NOTED, b"")
+        if self.incomplete:
+            self.incomplete = {
+                partition: None for partition in self.incomplete if partition in unread
+            }
+            if not self.incomplete:
+                self._store.put(META, INDEX_COMPLETE, b"")
 
     # --- queries
 
-    def line(self, skey: bytes) -> Line | None:
+    def entry(self, skey: bytes) -> ExpiryEntry | None:
         """A row's entry, or None if it is neither deleted nor expiring."""
-        line = self._store.get(FADING, skey)
-        return None if line is None else self._read(line)
+        entry = self._store.get(EXPIRY, skey)
+        return None if entry is None else self._read(entry)
 
-    def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, Line]]:
+    def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, ExpiryEntry]]:
         """Up to `limit` entries in storage key order."""
-        entries = self._store.scan(FADING, start, end, limit)
-        return [(skey, self._read(line)) for skey, line in entries]
+        entries = self._store.scan(EXPIRY, start, end, limit)
+        return [(skey, self._read(entry)) for skey, entry in entries]
 
     def rows(self) -> int:
         return sum(partition.rows for partition in self.partitions.values())
@@ -178,7 +180,7 @@ class ExpiryIndex:
     def check(self) -> None:
         """Verify the entry counts. Reads every entry."""
         rows: dict[int, int] = {}
-        for skey, _ in self._store.scan(FADING):
+        for skey, _ in self._store.scan(EXPIRY):
             number = partition_of_storage_key(skey)
             rows[number] = rows.get(number, 0) + 1
         assert rows == {number: partition.rows for number, partition in self.partitions.items()}, (

@@ -112,8 +112,8 @@ class Recount:
         rows = list(self._store.scan(OBJECTS, growth.at, end, rows_max))
         if self._trees.growing.get(partition) is not growth:
             return len(rows)  # the scan found lost rows, which restarted the rebuild
-        if partition in self._expiry_index.blank:
-            self._expiry_index.renew(rows, self._replica.superseded_ids, now_ms)
+        if partition in self._expiry_index.incomplete:
+            self._expiry_index.rebuild(rows, self._replica.superseded_ids, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
             self._trees.grow(partition, ((skey, tree_hash(record)) for skey, record in rows), at)

@@ -18,7 +18,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
-from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
+from dynamo.core.rows.expiry_index import INDEX_COMPLETE, ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
@@ -68,9 +68,9 @@ class Replica:
         """Rebuild the expiry index if it is incomplete: an early release wrote it, or rows were
         lost.
         """
-        if self._store.get(META, NOTED) is None:
-            ExpiryIndex(self._store, 0).renew(self._store.scan(OBJECTS), (), 0)
-            self._store.put(META, NOTED, b"")
+        if self._store.get(META, INDEX_COMPLETE) is None:
+            ExpiryIndex(self._store, 0).rebuild(self._store.scan(OBJECTS), (), 0)
+            self._store.put(META, INDEX_COMPLETE, b"")
 
     def begin_step(self, now_ms: int) -> None:
         """Set the time of the current step."""
@@ -295,7 +295,7 @@ class Replica:
             if clock:
                 new, superseded = self.apply_superseded(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
-            self.expiry_index.note(skey, new, self.superseded_ids, self._now)
+            self.expiry_index.update(skey, new, self.superseded_ids, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
@@ -351,7 +351,7 @@ class Replica:
                 or value[dvv.EXPIRES_MS]
                 or self.expiry_index.partitions
             ):
-                self.expiry_index.note(skey, theirs, self.superseded_ids, self._now)
+                self.expiry_index.update(skey, theirs, self.superseded_ids, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
@@ -364,7 +364,7 @@ class Replica:
             merged, _ = self.apply_superseded(skey, mine, merged)
         if merged == mine:
             return stored, 0
-        self.expiry_index.note(skey, merged, self.superseded_ids, self._now)
+        self.expiry_index.update(skey, merged, self.superseded_ids, self._now)
         return self._write(skey, old, dvv.encode(merged)), 0
 
     def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:

@@ -364,7 +364,7 @@ class TombstoneGC:
             known.begin()
         lines = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
         for _, line in lines:
-            known.see(line)
+            known.include(line)
         held = [(skey, self._replica.record(skey)[:CHECKSUM_BYTES]) for skey, _ in lines]
         rows = self._still(self._cluster.name, number, held)
         if rows:
@@ -462,7 +462,7 @@ class TombstoneGC:
     def _may_go(self, asker: str, number: int, skey: bytes, check: bytes) -> bool:
         """Return whether the row matches `check`, is dead, and was unchanged long enough (Y2)."""
         answered_ms = self._answered.get(asker, {}).get(number)
-        line = self._expiry_index.line(skey)
+        line = self._expiry_index.entry(skey)
         if answered_ms is None or line is None:
             return False
         if line.changed_ms > answered_ms - self._config.quiet_ms:
@@ -499,7 +499,7 @@ class TombstoneGC:
 
     def key(self, skey: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
-        line = self._expiry_index.line(skey)
+        line = self._expiry_index.entry(skey)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None
         partition = partition_of_storage_key(skey)

@@ -326,7 +326,7 @@ def by_age(value: Value) -> tuple[int, bytes]:
     return -value[STAMP_MS], value[PUT_ID]
 
 
-def fading(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, int] | None:
+def expiry_times(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, int] | None:
     """The wall-clock times of a clock's last expiry and last write, in ms.
 
     Returns None if a value is neither deleted nor expiring. Values hidden by `superseded` are

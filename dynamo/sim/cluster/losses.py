@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from dynamo.core.base.spaces import FADING
+from dynamo.core.base.spaces import EXPIRY
 from dynamo.sim.hardware.machine import Host, Snapshot
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Losses:
         disk = self._world.hosts[name].disk
         disk.damage(space, start, end)
         disk.compacts = compacts or disk.compacts
-        if space != FADING:  # that index can be rebuilt from the rows
+        if space != EXPIRY:  # that index can be rebuilt from the rows
             self.note_loss(name)
         self._world.record("unreadable", name, space, start, end)
 

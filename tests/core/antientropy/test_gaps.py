@@ -10,7 +10,7 @@ import pytest
 from dynamo.cli.common import exits
 from dynamo.core.antientropy.gaps import KEY
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import CORRUPT, FADING, HINTS, IDS, META, OBJECTS, TREES
+from dynamo.core.base.spaces import CORRUPT, EXPIRY, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import SWITCHED
 from dynamo.core.values import convergent as cv
@@ -218,12 +218,12 @@ def test_tombstones_are_collected_after_the_expiry_index_is_lost():
     for key in keys[:5]:
         hand.delete(hand.owners(key)[0], f"gone-{key}", key=key)
     for name in hand.names:
-        hand.stores[name].damage(FADING, *ALL)
+        hand.stores[name].damage(EXPIRY, *ALL)
         hand.stores[name].compact()
     hand.run(100)
     for node in hand.nodes.values():
         assert node.replica.expiry_index.rows() == 5
-        assert not node.replica.expiry_index.blank
+        assert not node.replica.expiry_index.incomplete
     settled(hand, 4_000)
     for name in hand.names:
         assert len(list(hand.stores[name].scan(OBJECTS))) == 5
@@ -233,7 +233,7 @@ def test_interrupted_expiry_index_rebuild_completes_at_startup():
     hand, keys = filled(10, nodes=1)
     hand.delete("n1", "gone", key=keys[0])
     store = hand.stores["n1"]
-    store.damage(FADING, *ALL)
+    store.damage(EXPIRY, *ALL)
     store.compact()
     hand.nodes["n1"].gaps.run()
     store.commit()
