@@ -88,7 +88,7 @@ from dynamo.core.hints.hint_delivery import OF_HINTS, HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows.recount import Recount
+from dynamo.core.rows.recount import TreeRebuilder
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.safety.paxos import Acceptor, Ballots
@@ -161,7 +161,7 @@ class Node:
         self.replica.ids.load_ids(now_ms)
         self.replica.expiry_index.begin(now_ms)
         self.throttle = context.add(RepairThrottle(config.exchange_bytes_per_s, now_ms))
-        self.recount = context.add(Recount(context))
+        self.tree_rebuilder = context.add(TreeRebuilder(context))
         # Request numbers start at a random value in every boot, so that a late acknowledgement for
         # an earlier boot cannot count for another put, even after a disk was wiped.
         ident = rng.getrandbits(IDENT_BITS)
@@ -249,7 +249,7 @@ class Node:
             self.changes,
             self.moves,
             self.rollback,
-            self.recount,
+            self.tree_rebuilder,
             self.scrub,
             self.tombstone_gc,
             self.aside,
@@ -432,7 +432,7 @@ class Node:
         self.scanning.run()
         self.scrub.run(now_ms)
         self.changes.run(now_ms)
-        self.recount.run(now_ms, exchange.is_missed)
+        self.tree_rebuilder.run(now_ms, exchange.is_missed)
         self.gaps.tend()
         self.turn.awake = self._has_background_work()
         due_times: list[int | None]
@@ -516,7 +516,7 @@ class Node:
         """Make everything durable before the store is closed; no step may follow."""
         if self.replica.has_lost_rows:
             self.gaps.run()
-        self.recount.save()
+        self.tree_rebuilder.save()
         self._store.commit(sync=True)
 
     # --- interface for other components ----------------------------------------------------------

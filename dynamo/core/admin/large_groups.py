@@ -12,7 +12,7 @@ from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 
 LEAVES_MAX = 20  # the largest are examined
 # Per query. Beyond these limits, the counts of groups that share a leaf are lower bounds.
@@ -20,7 +20,7 @@ ROWS_MAX = 30_000
 BYTES_MAX = 64 << 20
 
 
-def large_groups(store: Store, trees: Trees, named: bool) -> reports.LargeGroups:
+def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.LargeGroups:
     """Report this node's oversized groups. Their names are data, and are given only if `named`."""
     found: list[reports.LargeGroup] = []
     rows = size = 0

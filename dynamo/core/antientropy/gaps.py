@@ -8,7 +8,8 @@ therefore has three stages:
     settle    before a missing row is treated as absent, and before each commit: persists the loss
     run       between steps: updates the hint index
 
-The lost keys are unknown, but the Merkle tree gives their number (`Trees.short`). By space:
+The lost keys are unknown, but the Merkle tree gives their number (`MerkleTrees.missing_rows`). By
+space:
 
     OBJECTS      each affected partition is handled as for a corrupt row (see `Replica`)
     HINTS        anti-entropy with the target replicas is scheduled early
@@ -190,7 +191,7 @@ class Gaps:
         partition_ids = partitions_between(start, end, self._partitions)
         fading.lose(partition_ids)
         for partition in partition_ids:
-            trees.recount(partition)
+            trees.start_rebuild(partition)
 
     def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:
         for skey in self._replica.missing:
@@ -221,9 +222,9 @@ class Gaps:
     def tend(self) -> None:
         """Update the loss counts and find the partitions that have been repaired."""
         replica, trees = self._replica, self._replica.trees
-        replica.expiry_index.finish(trees.growing)
+        replica.expiry_index.finish(trees.rebuilding)
         if not self.partition_ids:
-            trees.short.clear()
+            trees.missing_rows.clear()
             return
         before = dict(self.partition_ids)
         counted = [partition for partition in self._counting if trees.known(partition)]
@@ -231,7 +232,7 @@ class Gaps:
             lost = self._counting.pop(partition)
             if lost != UNCOUNTED:
                 self.partition_ids[partition] = self.partition_ids[partition]._replace(
-                    keys=lost + trees.short.pop(partition, 0)
+                    keys=lost + trees.missing_rows.pop(partition, 0)
                 )
         back: list[int] = []
         for partition, gap in before.items():

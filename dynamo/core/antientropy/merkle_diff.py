@@ -33,7 +33,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
-from dynamo.core.rows.trees import FAN, GROUP_BYTES, unequal
+from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, unequal
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
@@ -176,11 +176,11 @@ class MerkleDiff:
             if type(pair) is not list or list(map(type, pair)) != [int, bytes]:
                 raise Malformed("LEAVES are [parent, its leaves]")
             parent, theirs = pair
-            if not 0 <= parent < FAN or len(theirs) != GROUP_BYTES:
+            if not 0 <= parent < FANOUT or len(theirs) != GROUP_BYTES:
                 raise Malformed("LEAVES has an invalid parent or leaf count")
             mine = tree.leaves(parent)
             for leaf in unequal(mine, theirs):
-                differ[parent * FAN + leaf] = mine[leaf * 8 :][:8]
+                differ[parent * FANOUT + leaf] = mine[leaf * 8 :][:8]
         self.stats["leaves_differed"] += len(differ)
         self.stats["compare_bytes"] += GROUP_BYTES * len(message.groups)
         if walk.sure or not differ:
@@ -191,11 +191,11 @@ class MerkleDiff:
     def confirm(self, walk: Walk) -> None:
         """Keep the differing leaves that stayed unchanged during the waiting period."""
         tree = self._replica.trees.tree(walk.partition)
-        groups = {leaf // FAN: tree.leaves(leaf // FAN) for leaf in walk.suspects}
+        groups = {leaf // FANOUT: tree.leaves(leaf // FANOUT) for leaf in walk.suspects}
         still = {
             leaf: value
             for leaf, value in walk.suspects.items()
-            if groups[leaf // FAN][leaf % FAN * 8 :][:8] == value
+            if groups[leaf // FANOUT][leaf % FANOUT * 8 :][:8] == value
         }
         walk.moved = walk.moved or len(still) < len(walk.suspects)
         walk.suspects = {}

@@ -8,8 +8,9 @@ A saved tree is never older than the rows (M2): it records the boot that wrote i
 the next run's first batch. A tree that missed a write would hide it from repair permanently
 (riak_kv#473).
 
-`Trees.recount` verifies a tree in the same way, using the old one until the new one is complete. A
-mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is used.
+`MerkleTrees.start_rebuild` verifies a tree in the same way, using the old one until the new one is
+complete. A mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is
+used.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ BUSY_SLICE_MS = 40
 BACKOFF_MAX = 4.0
 PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 
-LIFE = b"\xff\xff\xff"  # key of the boot number that saved the trees; sorts after all partitions
-LIFE_BYTES = 8
+BOOT_KEY = b"\xff\xff\xff"  # the boot that saved the trees; sorts after all partitions
+BOOT_BYTES = 8
 
 
-class Recount:
+class TreeRebuilder:
     """Keeps a store's Merkle trees accurate across restarts."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -60,11 +61,11 @@ class Recount:
 
     def _load(self) -> bool:
         """Load the trees saved by the previous run, and return whether they are usable."""
-        before = (self._replica.identity.boot - 1).to_bytes(LIFE_BYTES, "big")
-        if self._store.unclean or self._store.get(TREES, LIFE) != before:
+        before = (self._replica.identity.boot - 1).to_bytes(BOOT_BYTES, "big")
+        if self._store.unclean or self._store.get(TREES, BOOT_KEY) != before:
             return False
         packed = {}
-        for name, record in self._store.scan(TREES, b"", LIFE):
+        for name, record in self._store.scan(TREES, b"", BOOT_KEY):
             if not intact(name, record):
                 return False
             packed[int.from_bytes(name, "big")] = record[CHECKSUM_BYTES:]
@@ -78,7 +79,7 @@ class Recount:
         for partition, packed in self._trees.pack().items():
             name = partition.to_bytes(2, "big")
             self._store.put(TREES, name, encode_record(name, packed))
-        self._store.put(TREES, LIFE, self._replica.identity.boot.to_bytes(LIFE_BYTES, "big"))
+        self._store.put(TREES, BOOT_KEY, self._replica.identity.boot.to_bytes(BOOT_BYTES, "big"))
 
     def _populated(self) -> list[int]:
         """Return the partitions that have rows, using one seek for each."""
@@ -95,28 +96,30 @@ class Recount:
         `is_missed` says whether reads depend on the rebuild, as after a power failure. If so, it
         does not back off for waiting clients.
         """
-        growing = self._trees.growing
-        self._urgent = urgent = bool(growing) and is_missed()
-        if not growing or now_ms < self.next_due_ms():
+        rebuilding = self._trees.rebuilding
+        self._urgent = urgent = bool(rebuilding) and is_missed()
+        if not rebuilding or now_ms < self.next_due_ms():
             return
         self._ran_ms = now_ms
         spare = self._throttle.is_busy(now_ms) and not urgent
         self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
         left = SLICE_ROWS
-        while growing and left > 0:
-            partition = next(iter(growing))
+        while rebuilding and left > 0:
+            partition = next(iter(rebuilding))
             left -= self._slice(partition, left, now_ms) + PARTITION_COST_ROWS
 
     def _slice(self, partition: int, rows_max: int, now_ms: int) -> int:
-        growth, end = self._trees.growing[partition], ring.partition_range(partition)[1]
-        rows = list(self._store.scan(OBJECTS, growth.at, end, rows_max))
-        if self._trees.growing.get(partition) is not growth:
+        rebuild, end = self._trees.rebuilding[partition], ring.partition_range(partition)[1]
+        rows = list(self._store.scan(OBJECTS, rebuild.at, end, rows_max))
+        if self._trees.rebuilding.get(partition) is not rebuild:
             return len(rows)  # the scan found lost rows, which restarted the rebuild
         if partition in self._expiry_index.incomplete:
             self._expiry_index.rebuild(rows, self._replica.superseded_ids, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
-            self._trees.grow(partition, ((skey, tree_hash(record)) for skey, record in rows), at)
+            self._trees.rebuild_slice(
+                partition, ((skey, tree_hash(record)) for skey, record in rows), at
+            )
             is False
         ):
             self.stats["trees_wrong"] += 1
@@ -124,7 +127,7 @@ class Recount:
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
-        if not self._trees.growing:
+        if not self._trees.rebuilding:
             return NEVER_MS
         throttle = self._throttle
         slower = min(throttle.backoff, BACKOFF_MAX)

@@ -23,7 +23,7 @@ from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.retired_actors import UNKNOWN
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, digest, intact, seed, tree_delta, tree_hash
 
@@ -58,7 +58,7 @@ class Replica:
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `gaps`
         self._rebuild_expiry_index()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
-        self.trees = Trees()  # filled by `recount`
+        self.trees = MerkleTrees()  # filled by `recount`
         # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
             skey: None for skey, _ in store.scan(CORRUPT) if store.get(OBJECTS, skey) is None
@@ -517,7 +517,7 @@ class Replica:
 
     def check(self) -> None:
         """Verify storage keys and Merkle trees. Reads every row."""
-        trees = Trees()
+        trees = MerkleTrees()
         for skey, record in self._store.scan(OBJECTS):
             assert skey == ring.storage_key(skey_key(skey), self._config.partitions), (
                 "misplaced row"

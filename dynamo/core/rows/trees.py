@@ -20,8 +20,8 @@ Invariants
   M3  A partition with an unknown tree is neither equal to nor different from another replica.
 
 A rebuild reads slices in key order while writes continue. Changes below the cursor `at` update the
-new tree; later rows are still to be read. The old tree stays in use (`recount`) unless it is known
-to be wrong (`forget`).
+new tree; later rows are still to be read. The old tree stays in use (`start_rebuild`) unless it is
+known to be wrong (`forget`).
 
 Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition, or twice
 that with key groups.
@@ -38,14 +38,14 @@ from collections.abc import Iterable
 
 from dynamo.core.base import groups
 
-FAN = 64  # parents per root, and leaves per parent
-GROUP_BYTES = 8 * FAN
+FANOUT = 64  # parents per root, and leaves per parent
+GROUP_BYTES = 8 * FANOUT
 
 _NOTHING = bytes(GROUP_BYTES)
-_ZEROS = array("Q", [0]) * FAN
+_ZEROS = array("Q", [0]) * FANOUT
 _HEAD = struct.Struct("<QI")
-_GROUP = struct.Struct(f"<{FAN}Q")
-_FOLDS = [32 * FAN >> i for i in range(FAN.bit_length() - 1)]  # in bits: a half, a quarter, ...
+_GROUP = struct.Struct(f"<{FANOUT}Q")
+_FOLDS = [32 * FANOUT >> i for i in range(FANOUT.bit_length() - 1)]  # bits: a half, a quarter, ...
 
 
 def _sum(group: array[int]) -> int:
@@ -64,7 +64,7 @@ def unequal(mine: bytes, theirs: bytes) -> list[int]:
     return [at for at, (one, other) in enumerate(pairs) if one != other]
 
 
-class Tree:
+class MerkleTree:
     """The Merkle tree of one partition."""
 
     __slots__ = ("_parents", "grouped_rows", "groups", "large", "root", "rows")
@@ -73,7 +73,7 @@ class Tree:
         self.root = 0
         self.rows = 0
         # Each parent's leaves, or None if it has never had a row.
-        self.groups: list[array[int] | None] = [None] * FAN
+        self.groups: list[array[int] | None] = [None] * FANOUT
         # For `large_groups`: per parent, each leaf's number of rows that belong to key groups, and
         # the leaves that have more than a group should.
         self.grouped_rows: dict[int, array[int]] = {}
@@ -125,53 +125,53 @@ class Tree:
             if group is not None and any(group)  # M1: an emptied group equals an unused one
         ]
         parts += [
-            b"%c%b" % (FAN + number, _GROUP.pack(*counts))
+            b"%c%b" % (FANOUT + number, _GROUP.pack(*counts))
             for number, counts in sorted(self.grouped_rows.items())
             if any(counts)
         ]
         return _HEAD.pack(self.root, self.rows) + b"".join(parts)
 
     @classmethod
-    def unpack(cls, packed: bytes) -> Tree:
+    def unpack(cls, packed: bytes) -> MerkleTree:
         tree = cls()
         tree.root, tree.rows = _HEAD.unpack_from(packed)
         for at in range(_HEAD.size, len(packed), 1 + GROUP_BYTES):
             number, values = packed[at], array("Q", _GROUP.unpack_from(packed, at + 1))
-            if number < FAN:
+            if number < FANOUT:
                 tree.groups[number] = values
                 continue
-            tree.grouped_rows[number - FAN] = values
+            tree.grouped_rows[number - FANOUT] = values
             if max(values) > groups.GROUP_ROWS_SUPPORTED:
-                for leaf in range((number - FAN) * FAN, (number - FAN + 1) * FAN):
+                for leaf in range((number - FANOUT) * FANOUT, (number - FANOUT + 1) * FANOUT):
                     tree._count_grouped(leaf, 0)
         return tree
 
 
-class Growth:
+class PartialTree:
     """A tree being rebuilt, which includes the rows below `at`."""
 
     __slots__ = ("at", "tree")
 
     def __init__(self, at: bytes) -> None:
         self.at = at
-        self.tree = Tree()
+        self.tree = MerkleTree()
 
 
-_EMPTY = Tree()
+_EMPTY = MerkleTree()
 
 
-class Trees:
+class MerkleTrees:
     """A store's Merkle trees, including those being rebuilt."""
 
     def __init__(self) -> None:
-        self._trees: dict[int, Tree] = {}
+        self._trees: dict[int, MerkleTree] = {}
         self.loaded = False  # the trees were loaded from the previous run
-        self.growing: dict[int, Growth] = {}
+        self.rebuilding: dict[int, PartialTree] = {}
         # Partition with an unknown tree (M3) -> its expected row count, kept up to date with each
         # change, or None if that is unknown too.
         self.unknown: dict[int, int | None] = {}
         # Partition -> the number of rows that a rebuild found missing.
-        self.short: dict[int, int] = {}
+        self.missing_rows: dict[int, int] = {}
 
     # --- queries
 
@@ -184,7 +184,7 @@ class Trees:
         tree = self._trees.get(partition)
         return 0 if tree is None else tree.root
 
-    def tree(self, partition: int) -> Tree:
+    def tree(self, partition: int) -> MerkleTree:
         """A partition's known tree. Do not modify it."""
         return self._trees.get(partition, _EMPTY)
 
@@ -208,7 +208,9 @@ class Trees:
     def rows(self) -> int:
         """The total row count, which is an underestimate while trees are unknown."""
         unknown = (
-            growth.tree for partition, growth in self.growing.items() if partition in self.unknown
+            rebuild.tree
+            for partition, rebuild in self.rebuilding.items()
+            if partition in self.unknown
         )
         return sum(tree.rows for tree in (*self._trees.values(), *unknown))
 
@@ -216,69 +218,71 @@ class Trees:
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        partition = skey[0] << 8 | skey[1]  # `skey_arc`, likewise inlined
+        partition = skey[0] << 8 | skey[1]  # likewise inlined
         if partition not in self.unknown:
             tree = self._trees.get(partition)
             if tree is None:
-                tree = self._trees[partition] = Tree()
+                tree = self._trees[partition] = MerkleTree()
             tree.change(skey, delta, rows)
             if not tree.rows:
                 del self._trees[partition]
-        elif (should := self.unknown[partition]) is not None:
-            self.unknown[partition] = should + rows
-        if self.growing:
-            growth = self.growing.get(partition)
-            if growth is not None and skey < growth.at:
-                growth.tree.change(skey, delta, rows)
+        elif (expected := self.unknown[partition]) is not None:
+            self.unknown[partition] = expected + rows
+        if self.rebuilding:
+            rebuild = self.rebuilding.get(partition)
+            if rebuild is not None and skey < rebuild.at:
+                rebuild.tree.change(skey, delta, rows)
 
     def drop(self, partition: int) -> None:
         """Remove a partition's tree."""
-        for known in (self._trees, self.growing, self.short, self.unknown):
+        for known in (self._trees, self.rebuilding, self.missing_rows, self.unknown):
             known.pop(partition, None)
 
     def clear(self) -> None:
         """Remove all trees."""
-        for known in (self._trees, self.growing, self.short, self.unknown):
+        for known in (self._trees, self.rebuilding, self.missing_rows, self.unknown):
             known.clear()
 
     def forget(self, partition: int, missing_rows: int = 0) -> None:
         """Invalidate a tree until it is rebuilt. `missing_rows` are known to be lost."""
-        should = self.unknown.get(partition, self.rows_of(partition))
+        expected = self.unknown.get(partition, self.rows_of(partition))
         self._trees.pop(partition, None)
-        self.unknown[partition] = None if should is None else should - missing_rows
-        self.recount(partition)
+        self.unknown[partition] = None if expected is None else expected - missing_rows
+        self.start_rebuild(partition)
 
     def begin(self, partition: int) -> None:
         """Start building a tree whose expected row count is unknown."""
         self._trees.pop(partition, None)
         self.unknown[partition] = None
-        self.recount(partition)
+        self.start_rebuild(partition)
 
-    def recount(self, partition: int) -> None:
+    def start_rebuild(self, partition: int) -> None:
         """Rebuild a tree, using the existing one until the rebuild completes."""
-        self.growing[partition] = Growth(partition.to_bytes(2, "big"))
+        self.rebuilding[partition] = PartialTree(partition.to_bytes(2, "big"))
 
-    def grow(self, partition: int, rows: Iterable[tuple[bytes, int]], at: bytes) -> bool | None:
+    def rebuild_slice(
+        self, partition: int, rows: Iterable[tuple[bytes, int]], at: bytes
+    ) -> bool | None:
         """Add the next (storage key, checksum) pairs, up to the cursor `at`.
 
         An empty `at` completes the rebuild and returns whether the old tree was correct. Returns
         None before that, or if there was no old tree.
         """
-        growth = self.growing[partition]
+        rebuild = self.rebuilding[partition]
         for skey, delta in rows:
-            growth.tree.change(skey, delta, 1)
-        growth.at = at
+            rebuild.tree.change(skey, delta, 1)
+        rebuild.at = at
         if at:
             return None
-        del self.growing[partition]
+        del self.rebuilding[partition]
         known = partition not in self.unknown
         before = self._trees.pop(partition, _EMPTY)
-        should = self.unknown.pop(partition, None)
-        if should is not None and should > growth.tree.rows:
-            self.short[partition] = should - growth.tree.rows
-        if growth.tree.rows:
-            self._trees[partition] = growth.tree
-        return before.pack() == growth.tree.pack() if known else None
+        expected = self.unknown.pop(partition, None)
+        if expected is not None and expected > rebuild.tree.rows:
+            self.missing_rows[partition] = expected - rebuild.tree.rows
+        if rebuild.tree.rows:
+            self._trees[partition] = rebuild.tree
+        return before.pack() == rebuild.tree.pack() if known else None
 
     # --- saving and loading
 
@@ -287,5 +291,5 @@ class Trees:
         return {partition: tree.pack() for partition, tree in self._trees.items()}
 
     def unpack(self, packed: dict[int, bytes]) -> None:
-        self._trees = {partition: Tree.unpack(tree) for partition, tree in packed.items()}
+        self._trees = {partition: MerkleTree.unpack(tree) for partition, tree in packed.items()}
         self.loaded = True

@@ -116,7 +116,7 @@ class Scrub:
 
     def _end_partition(self, partition: bytes) -> None:
         if partition and _SPACES[self._space] == OBJECTS:
-            self._replica.trees.recount(int.from_bytes(partition, "big"))
+            self._replica.trees.start_rebuild(int.from_bytes(partition, "big"))
             self._store.put(META, _PLACE, bytes([self._space]) + self._at)
 
     def _end_space(self) -> None:

@@ -14,7 +14,7 @@ from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rebalancing.driving import AGREE, Driver, Move, Task
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import Attempt, Held
 from dynamo.core.safety.sync_status import SyncStatus
@@ -243,11 +243,11 @@ def orphan_dropped_when_one_owner_confirmed(patcher: Patcher) -> None:
 @bug("M1, riak_core#828", "I5", "I10", "N0", near=moving())
 def emptied_leaf_differs(patcher: Patcher) -> None:
     """An emptied Merkle leaf differs from one that never had rows."""
-    real = Trees.drop
+    real = MerkleTrees.drop
 
-    def drop(self: Trees, partition: int) -> None:
+    def drop(self: MerkleTrees, partition: int) -> None:
         real(self, partition)
         self.change(partition.to_bytes(2, "big") + b"\0\0", 1, 1)
         self.tree(partition).rows = 0
 
-    patcher.set(Trees, "drop", drop)
+    patcher.set(MerkleTrees, "drop", drop)

@@ -24,9 +24,9 @@ from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
-from dynamo.core.rows.recount import LIFE, Recount
+from dynamo.core.rows.recount import BOOT_KEY, TreeRebuilder
 from dynamo.core.rows.replica import Replica
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
@@ -173,48 +173,48 @@ def hints_sent_all_at_once(patcher: Patcher) -> None:
 @bug("M1, riak_kv#473", "N0", "I5", near=RACES)
 def leaf_not_updated(patcher: Patcher) -> None:
     """Overwriting a row does not update the Merkle tree."""
-    real = Trees.change
+    real = MerkleTrees.change
 
-    def change(self: Trees, skey: bytes, delta: int, rows: int) -> None:
+    def change(self: MerkleTrees, skey: bytes, delta: int, rows: int) -> None:
         if rows:
             real(self, skey, delta, rows)
 
-    patcher.set(Trees, "change", change)
+    patcher.set(MerkleTrees, "change", change)
 
 
 @bug("M2, riak_kv#473", "N0", "I5", near=FALLS)
 def old_tree_believed(patcher: Patcher) -> None:
     """Saved Merkle trees are reused at every later start, even after a crash."""
-    real = Recount.__init__
+    real = TreeRebuilder.__init__
 
-    def init(self: Recount, context: NodeContext) -> None:
+    def init(self: TreeRebuilder, context: NodeContext) -> None:
         kept = list(context.store.scan(TREES))
         real(self, context)
         for name, record in kept:
             context.store.put(TREES, name, record)
 
-    def load(self: Recount) -> bool:
-        rows = self._store.scan(TREES, b"", LIFE)
+    def load(self: TreeRebuilder) -> bool:
+        rows = self._store.scan(TREES, b"", BOOT_KEY)
         self._trees.unpack(
             {int.from_bytes(name, "big"): row[CHECKSUM_BYTES:] for name, row in rows}
         )
-        return self._store.get(TREES, LIFE) is not None
+        return self._store.get(TREES, BOOT_KEY) is not None
 
-    patcher.set(Recount, "__init__", init)
-    patcher.set(Recount, "_load", load)
+    patcher.set(TreeRebuilder, "__init__", init)
+    patcher.set(TreeRebuilder, "_load", load)
 
 
 @bug("M2, riak_kv#478", "N0", "I5", near=FALLS)
 def tree_committed_apart(patcher: Patcher) -> None:
     """Merkle trees are saved periodically instead of atomically with their last row."""
-    real = Recount.run
+    real = TreeRebuilder.run
 
-    def run(self: Recount, now_ms: int, is_missed: Callable[[], bool]) -> None:
+    def run(self: TreeRebuilder, now_ms: int, is_missed: Callable[[], bool]) -> None:
         real(self, now_ms, is_missed)
         if now_ms % 64 == 0:
             self.save()
 
-    patcher.set(Recount, "run", run)
+    patcher.set(TreeRebuilder, "run", run)
 
 
 @bug(
@@ -257,7 +257,7 @@ def trees_keep_lost_rows(patcher: Patcher) -> None:
 
     def hear(self: Gaps, space: int, start: bytes, end: bytes | None) -> None:
         trees = self._replica.trees
-        self._replica.trees = Trees()
+        self._replica.trees = MerkleTrees()
         real(self, space, start, end)
         self._replica.trees = trees
 

@@ -37,7 +37,7 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
@@ -584,7 +584,7 @@ class Alone:
         self.dead: list[str] = []
         self.keys = 0
         self.empty = True
-        self.trees = Trees()
+        self.trees = MerkleTrees()
 
     def states(self) -> dict[str, str]:
         return Everybody(self.dead)

@@ -155,11 +155,11 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     hand, keys = filled(800, nodes=1, partitions=1)
     trees = hand.nodes["n1"].replica.trees
     skeys = [skey for skey, _ in hand.stores["n1"].scan(OBJECTS)]
-    trees.recount(0)
+    trees.start_rebuild(0)
     hand.nodes["n1"].exchange.stir()
-    while trees.growing[0].at <= skeys[0]:
+    while trees.rebuilding[0].at <= skeys[0]:
         hand.run(1)
-    assert skeys[100] < trees.growing[0].at < skeys[500]
+    assert skeys[100] < trees.rebuilding[0].at < skeys[500]
     hand.stores["n1"].damage(OBJECTS, skeys[100], skeys[500])
     settled(hand)
     left = {skey for skey, _ in hand.stores["n1"].scan(OBJECTS)}

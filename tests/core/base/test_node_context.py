@@ -10,7 +10,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.coordinator.requests import Operations
-from dynamo.core.rows.recount import Recount
+from dynamo.core.rows.recount import TreeRebuilder
 from dynamo.core.rows.replica import Replica
 from dynamo.storage import MemoryStore
 
@@ -23,9 +23,9 @@ def context() -> NodeContext:
 def test_a_component_cannot_be_built_before_its_dependencies(context: NodeContext) -> None:
     context.add(RepairThrottle(1_000, 0))
     with pytest.raises(LookupError, match="Replica"):
-        Recount(context)
+        TreeRebuilder(context)
     replica = context.add(Replica(context))
-    Recount(context)
+    TreeRebuilder(context)
     assert context.component(Replica) is replica
 
 

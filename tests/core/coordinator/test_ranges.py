@@ -12,7 +12,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.membership_ops import Refusal, _check_newcomer
 from dynamo.core.coordinator import group_pages
-from dynamo.core.rows.trees import Trees
+from dynamo.core.rows.trees import MerkleTrees
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import Hand
 
@@ -140,7 +140,7 @@ def test_an_older_node_cannot_join_a_ring_with_groups():
 @pytest.mark.parametrize("sizes", [(5,), (6,), (3, 3), (9, 1), (1, 9, 2), (6, 6), (7, 5, 8)])
 def test_large_groups_that_share_a_leaf_are_counted_exactly(sizes, monkeypatch):
     monkeypatch.setattr(groups, "GROUP_ROWS_SUPPORTED", 5)
-    store, trees, restarted = MemoryStore(), Trees(), Trees()
+    store, trees, restarted = MemoryStore(), MerkleTrees(), MerkleTrees()
     keys = [ring.full_key(b"b", b"plain")]
     for name, size in enumerate(sizes):
         keys += [groups.prefix(b"b", bytes([name])) + sort_keys.encode(i) for i in range(size)]

@@ -15,7 +15,7 @@ from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.node import Node
 from dynamo.core.rows import recount
-from dynamo.core.rows.trees import FAN, GROUP_BYTES, Tree, Trees
+from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, MerkleTree, MerkleTrees
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import CLUSTER, Hand
@@ -24,14 +24,14 @@ PARTITIONS = 4
 KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in range(24)]
 
 
-def summed(rows: dict[bytes, int]) -> Trees:
-    trees = Trees()
+def summed(rows: dict[bytes, int]) -> MerkleTrees:
+    trees = MerkleTrees()
     for skey, checksum in rows.items():
         trees.change(skey, checksum, 1)
     return trees
 
 
-def follow(trees: Trees, rows: dict[bytes, int], skey: bytes, checksum: int) -> None:
+def follow(trees: MerkleTrees, rows: dict[bytes, int], skey: bytes, checksum: int) -> None:
     """Write, overwrite or delete (`checksum` 0) a row, in both the store and its tree."""
     old = rows.pop(skey, 0)
     if checksum:
@@ -46,7 +46,7 @@ CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size
 @given(CHANGES)
 def test_equal_rows_give_equal_trees_regardless_of_history(changes):
     """M1, riak_core#828: an emptied leaf must equal a leaf that was never used."""
-    trees, rows = Trees(), {}
+    trees, rows = MerkleTrees(), {}
     for skey, checksum in changes:
         follow(trees, rows, skey, checksum)
     fresh = summed(rows)
@@ -62,19 +62,19 @@ def test_equal_rows_give_equal_trees_regardless_of_history(changes):
 @settings(max_examples=60)
 def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_rows, wrong):
     """Changes to rows that the scan has already passed are applied to the new tree."""
-    trees, rows = Trees(), {}
+    trees, rows = MerkleTrees(), {}
     for skey, checksum in before:
         follow(trees, rows, skey, checksum)
     for partition in range(PARTITIONS):
-        (trees.forget if wrong else trees.recount)(partition)
+        (trees.forget if wrong else trees.start_rebuild)(partition)
     left = iter(meanwhile)
-    while trees.growing:
-        partition, growth = next(iter(trees.growing.items()))
+    while trees.rebuilding:
+        partition, growth = next(iter(trees.rebuilding.items()))
         low, high = growth.at, ring.partition_range(partition)[1]
         page = sorted(it for it in rows.items() if low <= it[0] < high)[:slice_rows]
         assert trees.known(partition) != wrong
         at = page[-1][0] + b"\0" if len(page) == slice_rows else b""
-        assert trees.grow(partition, page, at) in ((None,) if wrong or at else (True,))
+        assert trees.rebuild_slice(partition, page, at) in ((None,) if wrong or at else (True,))
         for skey, checksum in [change for change, _ in zip(left, range(2), strict=False)]:
             follow(trees, rows, skey, checksum)
     assert not trees.unknown
@@ -89,7 +89,7 @@ def test_each_tree_level_is_the_xor_of_the_level_below():
     total = 0
     for number, parent in enumerate(parents):
         leaves = array("Q", tree.leaves(number))
-        assert len(leaves) == FAN
+        assert len(leaves) == FANOUT
         both = 0
         for leaf in leaves:
             both ^= leaf
@@ -114,21 +114,21 @@ def test_recount_detects_and_repairs_a_wrong_tree():
     trees = summed(rows)
     trees.change(KEYS[0], 1, 0)
     partition = KEYS[0][0] << 8 | KEYS[0][1]
-    trees.recount(partition)
+    trees.start_rebuild(partition)
     mine = [(skey, checksum) for skey, checksum in rows.items() if skey[:2] == KEYS[0][:2]]
-    assert trees.grow(partition, mine, b"") is False
+    assert trees.rebuild_slice(partition, mine, b"") is False
     assert trees.pack() == summed(rows).pack()
 
 
 def test_tree_takes_at_most_forty_kilobytes():
-    tree = Tree()
-    for leaf in range(FAN * FAN):
+    tree = MerkleTree()
+    for leaf in range(FANOUT * FANOUT):
         tree.change(b"\0\0" + leaf.to_bytes(2, "big"), leaf + 1, 1)
     groups = [group for group in tree.groups if group is not None]
     size = sys.getsizeof(tree) + sys.getsizeof(tree.groups) + sum(map(sys.getsizeof, groups))
-    assert len(groups) == FAN
+    assert len(groups) == FANOUT
     assert size <= 40_000
-    sparse = Tree()
+    sparse = MerkleTree()
     sparse.change(b"\0\0\0\0", 1, 1)
     assert sum(group is not None for group in sparse.groups) == 1, "leaves are allocated on demand"
     assert len(tree.pack()) <= 40_000
@@ -205,7 +205,7 @@ def test_tree_saved_by_an_earlier_boot_is_ignored():
     store.crash()
     third = again(hand)
     third.check_rows()
-    hand.nodes["n1"].recount.save()
+    hand.nodes["n1"].tree_rebuilder.save()
 
 
 def test_corrupt_saved_tree_is_ignored():
@@ -305,7 +305,7 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     assert not node.replica.identity.synced(0)
     monkeypatch.undo()
     for each in hand.nodes.values():
-        each.recount._pause_ms = 0
+        each.tree_rebuilder._pause_ms = 0
     hand.run(3_000)
     assert node.replica.identity.synced(0)
 
