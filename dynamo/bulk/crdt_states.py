@@ -7,13 +7,13 @@ from hashlib import blake2b
 
 from dynamo.core.values import convergent
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import FLAG, MAP, SET, State, Store
+from dynamo.core.values.convergent import FLAG, MAP, SET, CrdtState, DotStore
 from dynamo.core.values.dvv import ACTOR_BYTES
 
 
 def is_state(payload: bytes) -> bool:
     """Whether a payload is a CRDT state."""
-    return payload[:1] == convergent.CONVERGENT
+    return payload[:1] == convergent.CRDT_TAG
 
 
 def content(payload: bytes) -> Hashable:
@@ -24,12 +24,12 @@ def content(payload: bytes) -> Hashable:
     return _content(state.kind, state.store)
 
 
-def _content(kind: int, store: Store) -> Hashable:
+def _content(kind: int, store: DotStore) -> Hashable:
     if kind == MAP:
         return kind, frozenset((key, _content(key[0], below)) for key, below in store.items())
     if kind == SET:
         return kind, frozenset(store)
-    return kind, convergent.value(State(kind, store=store), bytes)
+    return kind, convergent.value(CrdtState(kind, store=store), bytes)
 
 
 def is_absorbed(payload: bytes, stored: Iterable[bytes]) -> bool:
@@ -55,19 +55,19 @@ def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
     if not is_state(payload):
         return payload
     saved = convergent.decode(payload)
-    known = convergent.both(saved.known, peek(context))
+    known = convergent.merge_contexts(saved.known, peek(context))
     for other in filter(is_state, stored):
-        known = convergent.both(known, convergent.split_payload(other)[1])
+        known = convergent.merge_contexts(known, convergent.split_payload(other)[1])
     stem = blake2b(context + payload, digest_size=ACTOR_BYTES - 3).digest()
     # Actors keep their order, which breaks ties between the values of a register.
     actors = {old: stem + at.to_bytes(3) for at, old in enumerate(sorted(saved.known))}
 
-    def renamed(kind: int, store: Store) -> Store:
+    def renamed(kind: int, store: DotStore) -> DotStore:
         if kind in (SET, MAP):
             return {key: renamed(key[0] if kind == MAP else FLAG, s) for key, s in store.items()}
         known.update((actors[old], saved.known[old]) for old, _, _ in store)
         return {(actors[old], n, i): fields for (old, n, i), fields in store.items()}
 
     store = renamed(saved.kind, saved.store)
-    removed = convergent.unknown(saved.removed, known)
-    return convergent.encode(State(saved.kind, known, removed, store))
+    removed = convergent.uncovered_dots(saved.removed, known)
+    return convergent.encode(CrdtState(saved.kind, known, removed, store))

@@ -25,7 +25,7 @@ async def get_set(call: Call) -> Response:
 def _value(entry: Entry[bytes], kind: int, value: object) -> Response:
     """Respond with a CRDT's value, or with `value` if the key has none."""
     for payload in entry.siblings:  # the client has merged those of the same type
-        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CRDT_TAG else 0
         if stored_kind != kind:
             held = cv.NAMES.get(stored_kind, "plain value")
             raise WrongType(f"{entry.key!r} holds a {held}, not a {cv.NAMES[kind]}")

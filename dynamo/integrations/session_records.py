@@ -127,7 +127,7 @@ def _encode(record: Record) -> bytes:
     # Each record has its own actor, so that merging the CRDT states keeps all of them.
     actor = blake2b(element, digest_size=ACTOR_BYTES).digest()
     add = [[(convergent.SET, WRAPPER)], convergent.ADD, element]
-    empty = convergent.State(convergent.MAP)
+    empty = convergent.CrdtState(convergent.MAP)
     return convergent.encode(convergent.apply(empty, [add], actor, 1, 0, {}))
 
 
@@ -140,7 +140,7 @@ def _decode(values: list[Any]) -> Iterator[Record]:
             continue
         if not isinstance(value, dict):
             continue
-        if payload[:1] == convergent.CONVERGENT:
+        if payload[:1] == convergent.CRDT_TAG:
             for element in sorted(value.get(WRAPPER, ())):
                 yield msgspec.msgpack.decode(element, type=Record)
         else:

@@ -145,7 +145,7 @@ class FakeStore:
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
         try:
             builder = self._maker(key, given, flags, payload, wall_ms)
-            kind = dvv.MERGES if flags & m.UPDATE else check_plain(payload, flags)
+            kind = dvv.CRDT if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
             value = with_expiry(value, flags, clock, given, visible, default_ms)
             refuse_plain(value, visible)
@@ -202,7 +202,7 @@ class FakeStore:
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
             return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
-        return newest.Latest(given, first=True) if self._keeps_newest(key) else None
+        return newest.LastWritePut(given, first=True) if self._keeps_newest(key) else None
 
     def _keeps_newest(self, key: bytes) -> bool:
         return buckets.properties_of(self._properties, key).conflicts == NEWEST
@@ -226,7 +226,7 @@ class FakeStore:
             return {}
         if mode == m.AUTO and not dvv.is_covered(clock, given):
             return None
-        return dvv.overwritten(clock, given) if flags & m.UNREAD and mode == m.AUTO else given
+        return dvv.overwrite_context(clock, given) if flags & m.UNREAD and mode == m.AUTO else given
 
     def level(self, request: int, default: int) -> int:
         """Convert a consistency level to a count, for three replicas."""

@@ -57,6 +57,6 @@ def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
 
 
 def test_merged_siblings_keep_their_expiry():
-    state = cv.encode(cv.State(cv.SET))
+    state = cv.encode(cv.CrdtState(cv.SET))
     assert merge_crdt_siblings([[2, state, 50], [1, state, 70]])[0][VALUE_EXPIRES_MS] == 70
     assert merge_crdt_siblings([[2, state, 50], [1, state]]) == [[2, state]]

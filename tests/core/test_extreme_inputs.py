@@ -26,7 +26,7 @@ def test_huge_ttl_does_not_crash_a_node():
 def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
     hand = Hand()
     a, *_ = hand.owners()
-    state = convergent.State(convergent.REGISTER)
+    state = convergent.CrdtState(convergent.REGISTER)
     state = convergent.apply(state, [[[], convergent.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
     payload = convergent.encode(state)
     hand._req += 1

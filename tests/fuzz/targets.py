@@ -102,10 +102,10 @@ def clock(data: bytes) -> bool:
 
 def _states() -> list[Any]:
     payloads = [v[4] for obj in traffic.objects() for v in dvv.values_of(dvv.decode(obj))]
-    return [unpack(payload[1:]) for payload in payloads if payload[:1] == convergent.CONVERGENT]
+    return [unpack(payload[1:]) for payload in payloads if payload[:1] == convergent.CRDT_TAG]
 
 
-@target("a CRDT state", _states, close=lambda body: convergent.CONVERGENT + body)
+@target("a CRDT state", _states, close=lambda body: convergent.CRDT_TAG + body)
 def state(data: bytes) -> bool:
     try:
         found = convergent.decode(data)
@@ -138,7 +138,7 @@ def update(data: bytes) -> bool:
     try:
         found = CrdtUpdate(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
         found.prepare(held[found.kind % len(held)])
-        found.build((bytes(16), dvv.MERGES, 0, 0, data), b"a" * 12, 99)
+        found.build((bytes(16), dvv.CRDT, 0, 0, data), b"a" * 12, 99)
     except Rejected:
         return False
     return True

@@ -226,7 +226,7 @@ def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     return decoded
 
 
-def _shown(key: Key, state: cv.State) -> Any:
+def _shown(key: Key, state: cv.CrdtState) -> Any:
     try:
         return cv.value(state, lambda encoded: PLAIN.decode(key, encoded))
     except TypeError:  # written by a client in another language
@@ -247,7 +247,7 @@ def _read(
     response: m.GetOk = response_of(op)
     payload = packed.encode(packed.empty(kind))
     for _, payload, *_ in response.values:
-        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        stored_kind = cv.kind_of(payload) if payload[:1] == cv.CRDT_TAG else 0
         if stored_kind != kind:
             what = f"a {cv.NAMES[stored_kind]}" if stored_kind else "a plain value"
             raise WrongType(f"{key!r} holds {what}, and not a {cv.NAMES[kind]}", op="get", key=key)
@@ -257,8 +257,8 @@ def _read(
 class _Removes:
     """Completes removes with the dots of the additions that the client has read."""
 
-    def __init__(self, state: packed.Packed, count: int) -> None:
-        self._tree = packed.Tree(state, count)
+    def __init__(self, state: packed.PackedState, count: int) -> None:
+        self._tree = packed.PathEditor(state, count)
         self._indexes: dict[packed.Branch, dict[Hashable, list[bytes]]] = {}
 
     def named(self, change: Change) -> list[Change]:

@@ -20,7 +20,7 @@ from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import GetParams, RingParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import both
+from dynamo.core.values.convergent import merge_contexts
 from dynamo.core.values.dvv import Context as Versions
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 4, 128
@@ -154,8 +154,10 @@ class _PurgeCheck:
             return
         for stored in (report["row"], (report["hint"] or {}).get("obj")):
             entries = stored["entries"] if stored else ()
-            self._stored = both(self._stored, _decoded({x["actor"]: x["n"] for x in entries}))
-        self._purged = both(self._purged, _decoded(report.get("purged", {})))
+            self._stored = merge_contexts(
+                self._stored, _decoded({x["actor"]: x["n"] for x in entries})
+            )
+        self._purged = merge_contexts(self._purged, _decoded(report.get("purged", {})))
 
 
 def _decoded(vector: dict[str, int]) -> Versions:

@@ -39,7 +39,7 @@ from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import both
+from dynamo.core.values.convergent import merge_contexts
 from dynamo.core.values.dvv import Context as Versions
 
 TOKEN_VERSION = 2  # a context's is 1
@@ -123,7 +123,7 @@ class SessionContexts(SessionCache):
     def _raise(self, key: bytes, versions: Versions) -> None:
         with self._lock:
             minimum = self.min_versions.pop(key, {})
-            raised = self.min_versions[key] = both(minimum, versions)
+            raised = self.min_versions[key] = merge_contexts(minimum, versions)
             # A key that is written between purges and never read may get a new actor each time.
             absent = [actor for actor in minimum if actor not in versions]
             surplus = min(len(absent) - ABSENT_ACTORS_MAX, len(raised) - len(minimum))

@@ -73,7 +73,7 @@ def merge_crdt_siblings(values: list[Any]) -> list[Any]:
         return values
     try:
         for value in values:
-            if value[m.VALUE_PAYLOAD][:1] == convergent.CONVERGENT:
+            if value[m.VALUE_PAYLOAD][:1] == convergent.CRDT_TAG:
                 kinds.setdefault(convergent.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
         merged = [_merged(siblings) for siblings in kinds.values()]
     except Malformed:

@@ -87,7 +87,7 @@ def _utf8_decode(data: bytes) -> str:
 def _convergent_decode(data: bytes) -> Any:
     from dynamo.core.values import convergent  # most clients never read a CRDT
 
-    state = convergent.decode(convergent.CONVERGENT + data)
+    state = convergent.decode(convergent.CRDT_TAG + data)
     return convergent.value(state, lambda held: _DECODE[held[0]](held[1:]))
 
 

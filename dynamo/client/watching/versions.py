@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dynamo.client.calls.freshness import uncovered
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import both
+from dynamo.core.values.convergent import merge_contexts
 from dynamo.core.values.dvv import Context as Vector
 
 DELETED_ACTORS_MAX = 64  # beyond this, a new history is accepted only once the purge is confirmed
@@ -74,11 +74,13 @@ class Version:
         required = self._deleted
         if sum(map(len, required)) <= DELETED_ACTORS_MAX:
             required = [history for history in required if not history.keys().isdisjoint(vector)]
-        return uncovered(reduce(both, required, self._vector if self.values else {}), vector)
+        return uncovered(
+            reduce(merge_contexts, required, self._vector if self.values else {}), vector
+        )
 
     def lacks_deleted(self, vector: Vector) -> Vector:
         """Return the part of the deleted history that `vector` lacks. It may have been purged."""
-        return uncovered(reduce(both, self._deleted, {}), vector)
+        return uncovered(reduce(merge_contexts, self._deleted, {}), vector)
 
     def forget_purged(self) -> None:
         """Drop the deleted history, which no node holds any longer."""
@@ -106,5 +108,5 @@ class Version:
         if vector and not values:
             related = [x for x in self._deleted if not x.keys().isdisjoint(vector)]
             others = [x for x in self._deleted if x not in related]
-            self._deleted = [*others, reduce(both, related, vector)]
+            self._deleted = [*others, reduce(merge_contexts, related, vector)]
         return changed

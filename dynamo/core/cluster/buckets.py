@@ -58,7 +58,7 @@ def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.
     if isinstance(asked, m.Get):
         return replace(asked, r=asked.r or min(held.r, owners))
     exempt = asked.flags & (DELETE | UPDATE | m.NO_TTL)
-    expires = not exempt and asked.value[:1] != convergent.CONVERGENT
+    expires = not exempt and asked.value[:1] != convergent.CRDT_TAG
     ttl_ms = asked.ttl_ms or held.ttl_ms * expires
     return replace(asked, w=asked.w or min(held.w, owners), ttl_ms=ttl_ms)
 
@@ -83,7 +83,7 @@ def _type_of(payload: bytes, flags: int) -> int | None:
         if flags & UPDATE:
             kind = msgspec.msgpack.decode(payload)[0]
             return kind if type(kind) is int and kind in convergent.NAMES else None
-        return convergent.decode(payload).kind if payload[:1] == convergent.CONVERGENT else 0
+        return convergent.decode(payload).kind if payload[:1] == convergent.CRDT_TAG else 0
     except (Malformed, msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError):
         return None
 

@@ -22,7 +22,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import UPDATE
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.values.convergent import CONVERGENT
+from dynamo.core.values.convergent import CRDT_TAG
 from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
@@ -95,6 +95,6 @@ class Releases:
 
         Retries are not rejected, because the first attempt may have been applied.
         """
-        if put.attempt or not (put.flags & UPDATE or put.value[:1] == CONVERGENT):
+        if put.attempt or not (put.flags & UPDATE or put.value[:1] == CRDT_TAG):
             return ""
         return self.lack(ENDING, "a ttl for a counter, set or other CRDT")

@@ -26,7 +26,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.writes import Writes
-from dynamo.core.values.convergent import CONVERGENT
+from dynamo.core.values.convergent import CRDT_TAG
 
 
 class Dispatch:
@@ -83,7 +83,7 @@ class Dispatch:
             if (
                 isinstance(request, m.Put)
                 and not paced
-                and (request.flags & m.UPDATE or request.value[:1] == CONVERGENT)
+                and (request.flags & m.UPDATE or request.value[:1] == CRDT_TAG)
             ):
                 start = partial(self._begin, client, request, sent_at_ms, forwarded, True)
                 self._pacer.submit(client, request, deadline_ms, start)

@@ -42,7 +42,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import convergent, dvv, packed
-from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, Unseen
+from dynamo.core.values.convergent import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
 
 _unpack = msgspec.msgpack.Decoder().decode
 # Any update may add its actor to the version vector.
@@ -91,7 +91,7 @@ class CrdtUpdate:
         under a reused dot, so that result is ignored and its inputs are kept.
         """
         for _, flags, _, _, payload in self._visible_values(clock):
-            if not flags & dvv.MERGES:
+            if not flags & dvv.CRDT:
                 raise Rejected(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
                 )
@@ -104,7 +104,7 @@ class CrdtUpdate:
                     held, wanted = NAMES[state.kind], NAMES[self.kind]
                     raise Rejected(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
             base = packed.merge(states or [packed.empty(self.kind)])
-            covered = convergent.both(base.known, dvv.context_of(clock))
+            covered = convergent.merge_contexts(base.known, dvv.context_of(clock))
             self._base = packed.with_known(base, covered)
         except Malformed as error:
             raise Rejected(WRONG_TYPE, str(error)) from None
@@ -116,9 +116,9 @@ class CrdtUpdate:
             state = packed.apply(
                 self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context
             )
-        except Mismatch as error:
+        except TypeMismatch as error:
             raise Rejected(WRONG_TYPE, str(error)) from None
-        except Unseen as error:
+        except UnseenAdd as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
         except OutOfBounds as error:
             raise Rejected(TOO_LARGE, str(error)) from None
@@ -146,19 +146,19 @@ def check_plain(payload: bytes, flags: int) -> int:
     """Validate a complete value from a client, such as an imported one, and return its flags."""
     if flags & DELETE:
         return dvv.TOMBSTONE
-    if payload[:1] != convergent.CONVERGENT:
+    if payload[:1] != convergent.CRDT_TAG:
         return dvv.PLAIN if flags & PLAIN else 0
     try:
         convergent.validate(payload)
     except Malformed as error:
         raise Rejected(INVALID, str(error)) from None
-    return dvv.MERGES
+    return dvv.CRDT
 
 
 def refuse_plain(value: dvv.Value, visible: list[dvv.Value]) -> None:
     """Reject a plain value for a key that holds only CRDTs, which it would silently replace."""
-    plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.MERGES)
-    if plain and visible and all(other[dvv.FLAGS] & dvv.MERGES for other in visible):
+    plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.CRDT)
+    if plain and visible and all(other[dvv.FLAGS] & dvv.CRDT for other in visible):
         kind = NAMES[convergent.kind_of(visible[0][dvv.PAYLOAD])]
         raise Rejected(
             WRONG_TYPE,

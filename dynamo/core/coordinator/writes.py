@@ -87,7 +87,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
 from dynamo.core.values.expiry import with_expiry
-from dynamo.core.values.newest import Backdated, Latest
+from dynamo.core.values.newest import BackdatedDelete, LastWritePut
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 # A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
@@ -243,10 +243,10 @@ class Writes:
             op.update = CrdtUpdate(payload, op.context, config.value_bytes_max, visible_values)
             op.at_most_once = not op.update.repeatable
         elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
-            op.update = Backdated(op.context, request.stamp_ms)
+            op.update = BackdatedDelete(op.context, request.stamp_ms)
         op.value = (
             request.put_id,
-            dvv.MERGES if flags & UPDATE else check_plain(payload, flags),
+            dvv.CRDT if flags & UPDATE else check_plain(payload, flags),
             wall_ms,
             (request.expires_ms or wall_ms + request.ttl_ms) if request.ttl_ms else 0,
             payload,
@@ -292,9 +292,9 @@ class Writes:
     @staticmethod
     def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
-        is_backdated = isinstance(op.update, Backdated)
-        if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
-            op.update = Latest(op.context, first=not attempt)
+        is_backdated = isinstance(op.update, BackdatedDelete)
+        if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.CRDT:
+            op.update = LastWritePut(op.context, first=not attempt)
 
     def _is_synced_reader(self, op: PutOperation) -> bool:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
@@ -474,7 +474,7 @@ class Writes:
         """Return the context to supersede, or None after responding with CONFLICT."""
         if op.value[dvv.EXPIRES_MS] or op.flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
-        if clock and not op.flags & UPDATE and dvv.has_merges(clock):
+        if clock and not op.flags & UPDATE and dvv.has_crdt(clock):
             if self._is_applied(op, clock):
                 return op.context
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
@@ -512,7 +512,7 @@ class Writes:
         """Return the context to supersede, marking the put if it may be next to unread values."""
         if not op.flags & UNREAD:
             return op.context
-        covered = op.context if op.mode == CAUSAL else dvv.overwritten(clock, op.context)
+        covered = op.context if op.mode == CAUSAL else dvv.overwrite_context(clock, op.context)
         if op.mode == CAUSAL or covered is not op.context:
             op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered

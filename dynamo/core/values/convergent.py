@@ -22,7 +22,7 @@ A counter has one running sum per actor, which only that actor's store updates (
 `removed` holds dots that a client removed at a node that has not received them yet. They include
 `i`, because other changes in the same write must survive.
 
-On disk and on the wire, a state is CONVERGENT followed by msgpack [type, [actor, n, ...], removed,
+On disk and on the wire, a state is CRDT_TAG followed by msgpack [type, [actor, n, ...], removed,
 store]. Everything is sorted, and dots in the store refer to actors by index.
 
 This module is the specification. Nodes and clients update and merge with `packed`, which is faster.
@@ -47,7 +47,7 @@ from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Context
 COUNTER, SET, REGISTER, FLAG, MAP = 1, 2, 3, 4, 5
 NAMES = {COUNTER: "counter", SET: "set", REGISTER: "register", FLAG: "flag", MAP: "map"}
 # The codec tag of a stored CRDT state. The client's codec defines the other tags.
-CONVERGENT = b"\x05"
+CRDT_TAG = b"\x05"
 DEPTH_MAX = 16
 SUM_MAX = (1 << 62) - 1
 TIME_MAX = (1 << 64) - 1  # the largest register timestamp that can be encoded, in ms
@@ -68,7 +68,7 @@ _REPEATABLE = (ADD, REMOVE, ENABLE)
 
 Dot = tuple[bytes, int, int]
 Leaf = dict[Dot, tuple[Any, ...]]
-Store = dict[Any, Any]  # a leaf, or stores by element or by field
+DotStore = dict[Any, Any]  # a leaf, or stores by element or by field
 
 # The types of one entry of a stored leaf: its dot, then its fields.
 LEAF_TYPES: dict[int, tuple[type, ...]] = {
@@ -83,7 +83,7 @@ _unpack = msgspec.msgpack.Decoder(tuple[int, list[Any], list[Any], msgspec.Raw])
 _unpack_list = msgspec.msgpack.Decoder(list[Any]).decode
 
 
-class Mismatch(Exception):
+class TypeMismatch(Exception):
     """A key or map field is used with two different types."""
 
 
@@ -91,11 +91,11 @@ class OutOfBounds(Exception):
     """An operation would exceed a limit."""
 
 
-class Unseen(Exception):
+class UnseenAdd(Exception):
     """A remove names additions that its client cannot have read (D4)."""
 
 
-class State:
+class CrdtState:
     """An immutable CRDT state: the `known` changes, and the `store` of those still in effect."""
 
     __slots__ = ("kind", "known", "removed", "store")
@@ -105,7 +105,7 @@ class State:
         kind: int,
         known: Context | None = None,
         removed: frozenset[Dot] = frozenset(),
-        store: Store | None = None,
+        store: DotStore | None = None,
     ) -> None:
         self.kind = kind
         self.known = known or {}
@@ -120,33 +120,35 @@ class State:
 # --- merging --------------------------------------------------------------------------------------
 
 
-def merge(states: Iterable[State]) -> State:
-    """Merge states (T1). Raises `Mismatch` if their types differ."""
+def merge(states: Iterable[CrdtState]) -> CrdtState:
+    """Merge states (T1). Raises `TypeMismatch` if their types differ."""
     return reduce(_join, states)
 
 
-def _join(a: State, b: State) -> State:
+def _join(a: CrdtState, b: CrdtState) -> CrdtState:
     if a.kind != b.kind:
-        raise Mismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
-    known = both(a.known, b.known)
-    removed = unknown(a.removed | b.removed, known)
-    return State(a.kind, known, removed, _join_stores(a.kind, a, a.store, b, b.store))
+        raise TypeMismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
+    known = merge_contexts(a.known, b.known)
+    removed = uncovered_dots(a.removed | b.removed, known)
+    return CrdtState(a.kind, known, removed, _join_stores(a.kind, a, a.store, b, b.store))
 
 
-def both(a: Context, b: Context) -> Context:
+def merge_contexts(a: Context, b: Context) -> Context:
     """The union of two contexts."""
     return {actor: max(a.get(actor, 0), b.get(actor, 0)) for actor in {**a, **b}}
 
 
-def unknown(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
+def uncovered_dots(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
     """The dots that `known` does not cover."""
     return frozenset(dot for dot in dots if dot[1] > known.get(dot[0], 0))
 
 
-def _join_stores(kind: int, a: State, mine: Store, b: State, theirs: Store) -> Store:
+def _join_stores(
+    kind: int, a: CrdtState, mine: DotStore, b: CrdtState, theirs: DotStore
+) -> DotStore:
     if kind not in (SET, MAP):
         return join_leaves(a, mine, b, theirs)
-    merged: Store = {}
+    merged: DotStore = {}
     for key in {**mine, **theirs}:
         below = key[0] if kind == MAP else FLAG
         store = _join_stores(below, a, mine.get(key, {}), b, theirs.get(key, {}))
@@ -155,7 +157,7 @@ def _join_stores(kind: int, a: State, mine: Store, b: State, theirs: Store) -> S
     return merged
 
 
-def join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
+def join_leaves(a: CrdtState, mine: Leaf, b: CrdtState, theirs: Leaf) -> Leaf:
     """Merge two leaves: keep a dot unless the other state knows it and has dropped it."""
     merged = {dot: fields for dot, fields in mine.items() if dot in theirs or not b.knows(dot)}
     for dot, fields in theirs.items():
@@ -169,7 +171,9 @@ def join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
 # --- changing -------------------------------------------------------------------------------------
 
 
-def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context) -> State:
+def apply(
+    state: CrdtState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context
+) -> CrdtState:
     """Return `state` after the operations of the write with row dot (actor, n).
 
         [path, INCREMENT, amount]     [path, WRITE, bytes]      path: [[type, name], ...], or [] for
@@ -179,7 +183,7 @@ def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Cont
     A remove also drops dots covered by `seen`, the client's context. Otherwise an older add,
     superseded by the one that the client read, could survive.
 
-    Raises `Mismatch`, `OutOfBounds`, `Unseen`, or `Malformed` for an invalid operation.
+    Raises `TypeMismatch`, `OutOfBounds`, `UnseenAdd`, or `Malformed` for an invalid operation.
     """
     known = {**state.known, actor: n}
     store = _copy(state.kind, state.store)
@@ -199,14 +203,14 @@ def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Cont
         # RecursionError: a value that only just decoded can be too deeply nested to format.
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     check_seen(unseen, state.known, seen)
-    removed = unknown([*state.removed, *unseen], known)
-    return State(state.kind, known, removed, _pruned(state.kind, store))
+    removed = uncovered_dots([*state.removed, *unseen], known)
+    return CrdtState(state.kind, known, removed, _pruned(state.kind, store))
 
 
 def check_seen(dots: list[Dot], known: Context, seen: Context) -> None:
-    """Raise `Unseen` if a remove names dots that neither the state nor its client knows."""
-    if dots and unknown(dots, both(known, seen)):
-        raise Unseen("a remove names additions that its context does not cover")
+    """Raise `UnseenAdd` if a remove names dots that neither the state nor its client knows."""
+    if dots and uncovered_dots(dots, merge_contexts(known, seen)):
+        raise UnseenAdd("a remove names additions that its context does not cover")
 
 
 def check_depth(path: Any) -> None:
@@ -220,32 +224,32 @@ def repeatable(ops: Any) -> bool:
     return all(op[1] in _REPEATABLE for op in ops)
 
 
-def _copy(kind: int, store: Store) -> Store:
+def _copy(kind: int, store: DotStore) -> DotStore:
     if kind in (SET, MAP):
         return {key: _copy(key[0] if kind == MAP else FLAG, s) for key, s in store.items()}
     return dict(store)
 
 
-def _pruned(kind: int, store: Store) -> Store:
+def _pruned(kind: int, store: DotStore) -> DotStore:
     if kind not in (SET, MAP):
         return store
     pairs = ((key, _pruned(key[0] if kind == MAP else FLAG, s)) for key, s in store.items())
     return {key: below for key, below in pairs if below}
 
 
-def _find(kind: int, store: Store, path: Any) -> tuple[int, Store]:
+def _find(kind: int, store: DotStore, path: Any) -> tuple[int, DotStore]:
     check_depth(path)
     for below, name in path:
         if kind != MAP or below not in NAMES or type(name) is not str:
             raise Malformed("invalid path to a map field")
         other = next((k for k in NAMES if k != below and store.get((k, name))), None)
         if other is not None:
-            raise Mismatch(f"the field {name!r} is a {NAMES[other]}, not a {NAMES[below]}")
+            raise TypeMismatch(f"the field {name!r} is a {NAMES[other]}, not a {NAMES[below]}")
         kind, store = below, store.setdefault((below, name), {})
     return kind, store
 
 
-def put_into(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -> None:
+def put_into(store: DotStore, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -> None:
     """Apply any operation except a remove, in place."""
     fits = type(argument) is (int if verb == INCREMENT else bytes)
     if not fits:
@@ -290,12 +294,12 @@ def _dot(actor: Any, n: Any, i: Any) -> Dot:
 # --- reading --------------------------------------------------------------------------------------
 
 
-def value(state: State, decode: Callable[[bytes], Any]) -> Any:
+def value(state: CrdtState, decode: Callable[[bytes], Any]) -> Any:
     """Return the state as an int, set, bool, dict or register value, decoding with `decode`."""
     return _value(state.kind, state.store, decode)
 
 
-def _value(kind: int, store: Store, decode: Callable[[bytes], Any]) -> Any:
+def _value(kind: int, store: DotStore, decode: Callable[[bytes], Any]) -> Any:
     if kind == COUNTER:
         return sum(fields[0] for fields in store.values())
     if kind == SET:
@@ -310,7 +314,7 @@ def _value(kind: int, store: Store, decode: Callable[[bytes], Any]) -> Any:
 # --- serialization
 
 
-def encode(state: State) -> bytes:
+def encode(state: CrdtState) -> bytes:
     """The payload that stores a state, with its tag."""
     known = dict(sorted(state.known.items()))
     places = {actor: place for place, actor in enumerate(known)}
@@ -323,10 +327,10 @@ def join_payload(
     """Build a payload around a store that is already in the stored form."""
     vector = [part for entry in known.items() for part in entry]
     dots = [part for dot in sorted(removed) for part in dot]
-    return CONVERGENT + _pack([kind, vector, dots, store])
+    return CRDT_TAG + _pack([kind, vector, dots, store])
 
 
-def _packed(kind: int, store: Store, places: dict[bytes, int]) -> list[Any]:
+def _packed(kind: int, store: DotStore, places: dict[bytes, int]) -> list[Any]:
     if kind == SET:
         return [x for key in sorted(store) for x in (key, pack_leaf(store[key], places))]
     if kind == MAP:
@@ -342,12 +346,12 @@ def pack_leaf(leaf: Leaf, places: dict[bytes, int]) -> list[Any]:
     return flat
 
 
-def decode(payload: bytes) -> State:
+def decode(payload: bytes) -> CrdtState:
     """Decode and validate a whole payload. Raises `Malformed`."""
     kind, known, removed, store = split_payload(payload)
     packed = unpack_store(store)
     try:
-        return State(kind, known, removed, _unpacked(kind, packed, [*known.items()], DEPTH_MAX))
+        return CrdtState(kind, known, removed, _unpacked(kind, packed, [*known.items()], DEPTH_MAX))
     except UNREADABLE as error:
         raise invalid(error) from None
 
@@ -355,7 +359,7 @@ def decode(payload: bytes) -> State:
 def split_payload(payload: bytes) -> tuple[int, Context, frozenset[Dot], msgspec.Raw]:
     """The inverse of `join_payload`. Raises `Malformed`, but does not validate the store."""
     try:
-        if payload[:1] != CONVERGENT:
+        if payload[:1] != CRDT_TAG:
             raise ValueError("wrong tag")
         kind, vector, removed, store = _unpack(memoryview(payload)[1:])
         if kind not in NAMES:
@@ -420,7 +424,7 @@ def invalid(cause: Exception) -> Malformed:
     return Malformed(f"not a convergent value: {cause}")
 
 
-def _unpacked(kind: int, packed: list[Any], known: list[tuple[bytes, int]], depth: int) -> Store:
+def _unpacked(kind: int, packed: list[Any], known: list[tuple[bytes, int]], depth: int) -> DotStore:
     if depth < 0:
         raise ValueError("nested too deeply")
     if kind == SET:

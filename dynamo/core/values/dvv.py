@@ -23,7 +23,7 @@ Invariants
   D2  Merge is commutative, associative and idempotent. Equal clocks have equal bytes.
   D3  An actor writes to a key only while its store holds all of that actor's earlier writes to it.
   D4  A context covers only what a client has seen.
-  D5  Once any dot of a put is superseded, all of its dots are. CRDT values (MERGES) are exempt:
+  D5  Once any dot of a put is superseded, all of its dots are. CRDT values are exempt:
       they contain earlier updates, have one dot and are dropped only with that dot. Otherwise a
       replica could drop the state before its successor arrives, and the next update would treat its
       contents as removed.
@@ -70,7 +70,7 @@ class ValueBuilder(Protocol):
 
 
 TOMBSTONE = 1
-MERGES = 2  # the payload is a CRDT state (see `convergent`)
+CRDT = 2  # the payload is a CRDT state (see `convergent`)
 UNREAD = 4  # written as a sibling by a client that had not read the existing siblings
 PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
 DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0
@@ -173,7 +173,7 @@ def drop_superseded(clock: Clock, superseded: Iterable[bytes]) -> Clock:
     for entry in clock:
         actor, n, values = entry
         end = len(values)
-        while end and values[end - 1][PUT_ID] in superseded and not values[end - 1][FLAGS] & MERGES:
+        while end and values[end - 1][PUT_ID] in superseded and not values[end - 1][FLAGS] & CRDT:
             end -= 1
         if end != len(values):
             changed = True
@@ -201,7 +201,7 @@ def is_covered(clock: Clock, context: Context) -> bool:
     return True
 
 
-def overwritten(clock: Clock, context: Context) -> Context:
+def overwrite_context(clock: Clock, context: Context) -> Context:
     """The context to apply for a client that received `context` without reading its values.
 
     Siblings are kept, except those marked UNREAD. If at most one ordinary value exists, everything
@@ -261,11 +261,11 @@ def has_id(clock: Clock, put_id: bytes) -> bool:
     return False
 
 
-def has_merges(clock: Clock) -> bool:
+def has_crdt(clock: Clock) -> bool:
     """Return whether any value is a CRDT state."""
     for _, _, values in clock:
         for value in values:
-            if value[FLAGS] & MERGES:
+            if value[FLAGS] & CRDT:
                 return True
     return False
 
@@ -295,7 +295,7 @@ def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[V
     for value in not_superseded(values, superseded):
         if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
-        by_put.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
+        by_put.setdefault(value if value[FLAGS] & CRDT else value[PUT_ID], value)
     visible = list(by_put.values())
     if len(visible) > 1:
         visible.sort(key=by_age)
@@ -318,7 +318,7 @@ def not_superseded(values: list[Value], superseded: Iterable[bytes]) -> list[Val
     """The values not known to be superseded, or all of them if that would leave none."""
     if not superseded:
         return values
-    return [v for v in values if v[PUT_ID] not in superseded or v[FLAGS] & MERGES] or values
+    return [v for v in values if v[PUT_ID] not in superseded or v[FLAGS] & CRDT] or values
 
 
 def by_age(value: Value) -> tuple[int, bytes]:
@@ -337,7 +337,7 @@ def expiry_times(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, i
         for put_id, flags, stamp_ms, expires_ms, _ in values:
             if not flags & TOMBSTONE:
                 if not expires_ms:
-                    if put_id in superseded and not flags & MERGES:
+                    if put_id in superseded and not flags & CRDT:
                         continue
                     return None
                 ends_ms = max(ends_ms, expires_ms)

@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo.core.values import dvv
-from dynamo.core.values.convergent import both
+from dynamo.core.values.convergent import merge_contexts
 
 
 def visible_values(
@@ -38,12 +38,12 @@ def visible_values(
     if not visible or len(candidates) < 2:
         return visible
     last = min(candidates, key=dvv.by_age)
-    if last[dvv.FLAGS] & dvv.MERGES:
-        return [value for value in visible if value[dvv.FLAGS] & dvv.MERGES]
+    if last[dvv.FLAGS] & dvv.CRDT:
+        return [value for value in visible if value[dvv.FLAGS] & dvv.CRDT]
     return [value for value in visible if value[dvv.PUT_ID] == last[dvv.PUT_ID]]
 
 
-class Latest:
+class LastWritePut:
     """A put that gets a higher timestamp than every value in its row."""
 
     __slots__ = ("_after_ms", "_context", "_first")
@@ -57,7 +57,9 @@ class Latest:
     def prepare(self, clock: dvv.Clock) -> dvv.Context:
         """Read the stored clock and return the context that the new value supersedes."""
         self._after_ms = max((value[dvv.STAMP_MS] + 1 for value in dvv.values_of(clock)), default=0)
-        return both(self._context, dvv.context_of(clock)) if self._first else self._context
+        return (
+            merge_contexts(self._context, dvv.context_of(clock)) if self._first else self._context
+        )
 
     def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Return the value with a timestamp above all others in the row."""
@@ -65,7 +67,7 @@ class Latest:
         return put_id, flags, max(stamp_ms, self._after_ms), expires_ms, payload
 
 
-class Backdated(Latest):
+class BackdatedDelete(LastWritePut):
     """A delete that supersedes only its context, and has a timestamp of at most `read_ms`."""
 
     __slots__ = ("_read_ms",)

@@ -40,8 +40,8 @@ _RUN = 64
 _SPLICES_MAX = 32
 
 
-class Packed(NamedTuple):
-    """A `convergent.State` with its store in the stored form. The lists are never modified.
+class PackedState(NamedTuple):
+    """A `convergent.CrdtState` with its store in the stored form. The lists are never modified.
 
     Leaves refer to actors by their position in `known`.
     """
@@ -52,17 +52,17 @@ class Packed(NamedTuple):
     store: Stored
 
 
-def empty(kind: int) -> Packed:
+def empty(kind: int) -> PackedState:
     """The initial state of a type."""
-    return Packed(kind, {}, frozenset(), [])
+    return PackedState(kind, {}, frozenset(), [])
 
 
-def decode(payload: bytes) -> Packed:
+def decode(payload: bytes) -> PackedState:
     """Parse a payload without expanding its store. Raises `Malformed`."""
-    return Packed(*cv.split_payload(payload))
+    return PackedState(*cv.split_payload(payload))
 
 
-def encode(state: Packed) -> bytes:
+def encode(state: PackedState) -> bytes:
     """The payload that stores a state."""
     return cv.join_payload(*state)
 
@@ -71,7 +71,7 @@ def _decoded(store: Stored) -> Flat:
     return cv.unpack_store(store) if isinstance(store, Raw) else store
 
 
-def with_known(state: Packed, known: Context) -> Packed:
+def with_known(state: PackedState, known: Context) -> PackedState:
     """`state` with the version vector `known`, which must include all its actors."""
     known = dict(sorted(known.items()))
     places = {actor: place for place, actor in enumerate(known)}
@@ -82,7 +82,7 @@ def with_known(state: Packed, known: Context) -> Packed:
             store = _renumbered(state.kind, _decoded(store), moves)
         except cv.UNREADABLE as error:
             raise cv.invalid(error) from None
-    return Packed(state.kind, known, state.removed, store)
+    return PackedState(state.kind, known, state.removed, store)
 
 
 def _renumbered(kind: int, store: Flat, moves: list[int]) -> Flat:
@@ -120,7 +120,7 @@ def _flat(kind: int, keys: list[Any], stores: list[Any]) -> Flat:
     return flat
 
 
-class Leaves:
+class LeafCodec:
     """Converts the leaves of one state between the stored form and `convergent.Leaf`."""
 
     __slots__ = ("_known", "places")
@@ -139,31 +139,31 @@ class Leaves:
 # --- merging --------------------------------------------------------------------------------------
 
 
-def merge(states: Iterable[Packed]) -> Packed:
-    """Merge states of one type. Raises `Mismatch` if their types differ, and `Malformed`."""
+def merge(states: Iterable[PackedState]) -> PackedState:
+    """Merge states of one type. Raises `TypeMismatch` if their types differ, and `Malformed`."""
     return reduce(_join, states)
 
 
-def _join(a: Packed, b: Packed) -> Packed:
+def _join(a: PackedState, b: PackedState) -> PackedState:
     if a.kind != b.kind:
-        raise cv.Mismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
-    known = dict(sorted(cv.both(a.known, b.known).items()))
+        raise cv.TypeMismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
+    known = dict(sorted(cv.merge_contexts(a.known, b.known).items()))
     mine, theirs = with_known(a, known).store, with_known(b, known).store
     try:
         store = _Join(a, b, known).stores(a.kind, _decoded(mine), _decoded(theirs))
     except cv.UNREADABLE as error:
         raise cv.invalid(error) from None
-    return Packed(a.kind, known, cv.unknown(a.removed | b.removed, known), store)
+    return PackedState(a.kind, known, cv.uncovered_dots(a.removed | b.removed, known), store)
 
 
 class _Join:
     """Merges the stores of two states, both renumbered to the actors in `known`."""
 
-    def __init__(self, a: Packed, b: Packed, known: Context) -> None:
-        self._a = cv.State(a.kind, a.known, a.removed)
-        self._b = cv.State(b.kind, b.known, b.removed)
+    def __init__(self, a: PackedState, b: PackedState, known: Context) -> None:
+        self._a = cv.CrdtState(a.kind, a.known, a.removed)
+        self._b = cv.CrdtState(b.kind, b.known, b.removed)
         self._actors = list(known)
-        self._leaves = Leaves(known)
+        self._leaves = LeafCodec(known)
 
     def stores(self, kind: int, mine: Flat, theirs: Flat) -> Flat:
         if mine == theirs:
@@ -240,11 +240,13 @@ class Branch:
         return self._opened[field]
 
     def claim(self, kind: int, name: str) -> None:
-        """Prepare to change a field. Raises `Mismatch` if it exists with another type."""
+        """Prepare to change a field. Raises `TypeMismatch` if it exists with another type."""
         self._kinds[kind] = None
         for other in self._kinds:
             if other != kind and self._has((other, name)):
-                raise cv.Mismatch(f"the field {name!r} is a {NAMES[other]}, not a {NAMES[kind]}")
+                raise cv.TypeMismatch(
+                    f"the field {name!r} is a {NAMES[other]}, not a {NAMES[kind]}"
+                )
 
     def _has(self, field: tuple[int, str]) -> bool:
         below = self._opened.get(field)
@@ -261,17 +263,17 @@ class Branch:
         return _flat(self.kind, keys, [entries[key] for key in keys])
 
 
-class Tree:
+class PathEditor:
     """A state opened for `count` lookups or changes by path."""
 
     __slots__ = ("_field", "_top", "leaves")
 
-    def __init__(self, state: Packed, count: int) -> None:
+    def __init__(self, state: PackedState, count: int) -> None:
         store = _decoded(state.store) if count > _SPLICES_MAX else state.store
         # The value becomes the only field of a map, so that every store has a parent.
         self._field = (state.kind, "")
         self._top = Branch(MAP, [*self._field, store])
-        self.leaves = Leaves(state.known)
+        self.leaves = LeafCodec(state.known)
 
     def find(self, path: Any, claim: bool = False) -> tuple[Branch, tuple[int, str]]:
         """The map that contains the store at `path`, and the field that it is in."""
@@ -290,13 +292,15 @@ class Tree:
         return top[-1] if top else []
 
 
-def apply(state: Packed, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context) -> Packed:
+def apply(
+    state: PackedState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context
+) -> PackedState:
     """Apply operations under the row dot (actor, n), exactly as `convergent.apply` does."""
     updated = with_known(state, {**state.known, actor: n})
     unseen: list[Dot] = []
     last_path: Any = None
     try:
-        tree = Tree(updated, len(ops))
+        tree = PathEditor(updated, len(ops))
         leaves, place = tree.leaves, tree.leaves.places[actor]
         for i, (path, verb, *rest) in enumerate(ops):
             if not i or path != last_path:
@@ -329,6 +333,9 @@ def apply(state: Packed, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Con
     except cv.UNREADABLE as error:
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     cv.check_seen(unseen, state.known, seen)
-    return Packed(
-        updated.kind, updated.known, cv.unknown([*state.removed, *unseen], updated.known), store
+    return PackedState(
+        updated.kind,
+        updated.known,
+        cv.uncovered_dots([*state.removed, *unseen], updated.known),
+        store,
     )

@@ -120,7 +120,7 @@ SENSE: tuple[Wanted, ...] = (
 # Rejected, with nothing written, once the counter bucket exists.
 WRONG_PUTS: tuple[m.Put, ...] = (
     _put(0, b"plain", full_key(COUNTERS, b"one")),
-    _put(0, convergent.CONVERGENT + b"?"),
+    _put(0, convergent.CRDT_TAG + b"?"),
     _put(m.UPDATE, b"?"),
     _update(0),
     _update(convergent.SET, [[], convergent.ADD, b"x"], bucket=COUNTERS),

@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
-from dynamo.core.values.newest import Backdated, Latest
+from dynamo.core.values.newest import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LATE, near
 from dynamo.sim.failures.faults import Fault
@@ -55,7 +55,7 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
 @bug("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
 def delete_all_wins_by_timestamp(patcher: Patcher) -> None:
     """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
-    patcher.set(Backdated, "build", Latest.build)
+    patcher.set(BackdatedDelete, "build", LastWritePut.build)
 
 
 @bug("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)

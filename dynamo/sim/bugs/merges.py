@@ -7,7 +7,7 @@ from dynamo.client.protocol.op import Node, Op
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import convergent, dvv, packed
-from dynamo.core.values.convergent import MAP, SET, State, Store
+from dynamo.core.values.convergent import MAP, SET, CrdtState, DotStore
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
@@ -48,14 +48,14 @@ def only_what_is_held_is_known(patcher: Patcher) -> None:
         base = convergent.decode(packed.encode(self._base))
         for actor, n, _ in _dots(base.kind, base.store):
             held[actor] = max(held.get(actor, 0), n)
-        forgetful = State(base.kind, held, base.removed, base.store)
+        forgetful = CrdtState(base.kind, held, base.removed, base.store)
         self._base = packed.decode(convergent.encode(forgetful))
         return covered
 
     patcher.set(CrdtUpdate, "prepare", over)
 
 
-def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
+def _dots(kind: int, store: DotStore) -> list[tuple[bytes, int, int]]:
     if kind == MAP:
         return [dot for field, below in store.items() for dot in _dots(field[0], below)]
     return [dot for leaf in store.values() for dot in leaf] if kind == SET else list(store)

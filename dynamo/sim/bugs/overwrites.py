@@ -92,13 +92,13 @@ def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
 @bug("D4", "I1", "I6", near=UNREAD)
 def unread_siblings_replaced(patcher: Patcher) -> None:
     """A put without a prior read replaces all siblings that its client received."""
-    patcher.set(dvv, "overwritten", lambda clock, context: context)
+    patcher.set(dvv, "overwrite_context", lambda clock, context: context)
 
 
 @bug("D4", "I1", "I6", near=APART)
 def siblings_that_are_missing_replaced(patcher: Patcher) -> None:
     """A node that holds only one of two siblings lets a put replace both without reading them."""
-    real = dvv.overwritten
+    real = dvv.overwrite_context
 
     def overwritten(clock: dvv.Clock, context: dvv.Context) -> dvv.Context:
         held = dvv.context_of(clock)
@@ -107,7 +107,7 @@ def siblings_that_are_missing_replaced(patcher: Patcher) -> None:
         plain = [v for v in dvv.values_of(clock) if not v[dvv.FLAGS] & (dvv.UNREAD | dvv.TOMBSTONE)]
         return context if len(plain) < 2 else real(clock, context)
 
-    patcher.set(dvv, "overwritten", overwritten)
+    patcher.set(dvv, "overwrite_context", overwritten)
 
 
 @bug("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))

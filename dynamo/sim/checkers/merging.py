@@ -69,12 +69,12 @@ def doubled(op: Op) -> bool:
     return op.maybe_applied and (further or (stood_in and op.sent > 1))
 
 
-def merged_of(values: list[Any], kind: int) -> cv.State:
+def merged_of(values: list[Any], kind: int) -> cv.CrdtState:
     """Merge the values of a response, as clients do."""
-    return cv.merge([cv.State(kind), *(cv.decode(payload) for _, payload, *_ in values)])
+    return cv.merge([cv.CrdtState(kind), *(cv.decode(payload) for _, payload, *_ in values)])
 
 
-def shown(state: cv.State) -> Any:
+def shown(state: cv.CrdtState) -> Any:
     """Return a state's number, elements or fields."""
     return cv.value(state, bytes.decode)
 

@@ -50,7 +50,7 @@ def _key(client: Client, name: str) -> bytes:
 
 def _read(
     client: Client, key: bytes, kind: int
-) -> Generator[list[Any], None, tuple[cv.State, bytes] | None]:
+) -> Generator[list[Any], None, tuple[cv.CrdtState, bytes] | None]:
     levels = _levels(client)
     op = client.reading(key, levels, m.SLOPPY)
     yield [op]

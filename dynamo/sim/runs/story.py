@@ -22,7 +22,7 @@ from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.core.values.convergent import CONVERGENT, decode
+from dynamo.core.values.convergent import CRDT_TAG, decode
 from dynamo.core.values.convergent import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
@@ -264,7 +264,7 @@ class _Teller:
             self._met[uid] = None
 
     def _payload(self, payload: bytes) -> str:
-        if payload[:1] == CONVERGENT:
+        if payload[:1] == CRDT_TAG:
             return f"a {TYPES[decode(payload).kind]}"
         said = payload[1:].split(b"\n", 1)[0].decode(errors="replace")
         uid = self.world.payloads.get(payload, said)

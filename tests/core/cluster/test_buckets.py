@@ -16,7 +16,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member
 from dynamo.core.values import dvv, newest
-from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, State, encode
+from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, CrdtState, encode
 from dynamo.testing import FakeClient
 from tests.support.cluster_state import cluster_state
 from tests.support.hand import Hand
@@ -236,7 +236,7 @@ def test_last_write_wins_delete_hides_older_concurrent_values():
 def test_later_write_supersedes_a_value_with_a_future_timestamp():
     clock: dvv.Clock = []
     for put_id, wall_ms in ((b"1" * 16, 9_000_000), (b"2" * 16, 1_000)):
-        put = newest.Latest({}, first=True)
+        put = newest.LastWritePut({}, first=True)
         context = put.prepare(clock)
         value = put.build((put_id, 0, wall_ms, 0, b"v"), b"a" * 12, 1)
         clock, _ = dvv.put(clock, context, b"a" * 12, value)
@@ -288,8 +288,8 @@ def test_counter_in_a_last_write_wins_bucket_keeps_concurrent_increments():
 
 
 def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():
-    count = encode(State(COUNTER))
-    values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.MERGES, 9, 0, count)]
+    count = encode(CrdtState(COUNTER))
+    values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.CRDT, 9, 0, count)]
     clock: dvv.Clock = [(bytes([i]) * 12, 1, [value]) for i, value in enumerate(values)]
     assert newest.visible_values(clock, 10) == [values[1]]
     expired = (b"3" * 16, 0, 10, 11, b"short")

@@ -340,7 +340,7 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
     hand = Hand()
     a = hand.owners()[0]
     if not flags & m.UPDATE:
-        payload = convergent.CONVERGENT + payload
+        payload = convergent.CRDT_TAG + payload
     answer = hand.put_payload(a, payload, flags)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
     assert hand.row(a) == []

@@ -26,7 +26,7 @@ from dynamo.core.values.convergent import (
     REMOVE,
     SET,
     WRITE,
-    State,
+    CrdtState,
 )
 
 SITES = 3
@@ -51,7 +51,7 @@ class History:
     """Several sites, each with its state of one map and the events that it knows."""
 
     def __init__(self) -> None:
-        self.states = [State(MAP) for _ in range(SITES)]
+        self.states = [CrdtState(MAP) for _ in range(SITES)]
         self.known: list[set[int]] = [set() for _ in range(SITES)]
         self.events: list[Event] = []
         self.all = list(self.states)
@@ -169,35 +169,35 @@ def test_merging_is_commutative_associative_and_idempotent(steps, data):
     assert cv.encode(cv.merge([left, a])) == cv.encode(left)
 
 
-def change(state: State, site: int, *ops: Any, wall_ms: int = 1) -> State:
+def change(state: CrdtState, site: int, *ops: Any, wall_ms: int = 1) -> CrdtState:
     n = state.known.get(actor(site), 0) + 1
     return cv.apply(state, list(ops), actor(site), n, wall_ms, {})
 
 
 def test_causally_later_register_write_wins_despite_clock_skew():
-    first = change(State(REGISTER), 0, [[], WRITE, b"first"], wall_ms=100)
+    first = change(CrdtState(REGISTER), 0, [[], WRITE, b"first"], wall_ms=100)
     second = change(first, 1, [[], WRITE, b"second"], wall_ms=50)  # its clock is behind
-    beside = change(State(REGISTER), 2, [[], WRITE, b"beside"], wall_ms=70)
+    beside = change(CrdtState(REGISTER), 2, [[], WRITE, b"beside"], wall_ms=70)
     assert cv.value(cv.merge([first, second]), bytes) == b"second"
     assert cv.value(cv.merge([first, beside]), bytes) == b"first"
     assert cv.value(cv.merge([second, beside]), bytes) == b"second"
 
 
 def test_a_field_has_one_type():
-    state = change(State(MAP), 0, [COUNTER_PATH, INCREMENT, 1])
-    with pytest.raises(cv.Mismatch, match="the field 'c' is a counter, not a set"):
+    state = change(CrdtState(MAP), 0, [COUNTER_PATH, INCREMENT, 1])
+    with pytest.raises(cv.TypeMismatch, match="the field 'c' is a counter, not a set"):
         change(state, 0, [[[SET, "c"]], ADD, b"x"])
-    with pytest.raises(cv.Mismatch):
-        cv.merge([state, State(SET)])
+    with pytest.raises(cv.TypeMismatch):
+        cv.merge([state, CrdtState(SET)])
 
 
 def test_counter_and_nesting_limits_are_enforced():
     with pytest.raises(cv.OutOfBounds, match="cannot go beyond"):
-        change(State(COUNTER), 0, [[], INCREMENT, 1 << 62])
+        change(CrdtState(COUNTER), 0, [[], INCREMENT, 1 << 62])
     deep = [[[MAP, "m"]] * cv.DEPTH_MAX + [[FLAG, "f"]], ENABLE]
     with pytest.raises(cv.OutOfBounds, match="deep"):
-        change(State(MAP), 0, deep)
-    state = change(State(MAP), 0, [deep[0][1:], ENABLE])
+        change(CrdtState(MAP), 0, deep)
+    state = change(CrdtState(MAP), 0, [deep[0][1:], ENABLE])
     assert cv.encode(cv.decode(cv.encode(state))) == cv.encode(state)
 
 
@@ -210,12 +210,12 @@ def test_counter_and_nesting_limits_are_enforced():
 )  # fmt: skip
 def test_invalid_operation_raises_malformed(op):
     with pytest.raises(Malformed):
-        change(State(COUNTER), 0, op)
+        change(CrdtState(COUNTER), 0, op)
 
 
 def test_set_element_must_be_a_byte_string():
     """An integer must not reach `bytes(n)`, which would allocate n zeros."""
-    payload = cv.encode(change(State(SET), 0, [[], ADD, b"x"]))
+    payload = cv.encode(change(CrdtState(SET), 0, [[], ADD, b"x"]))
     for wrong in (b"\x05", b"\xce\xff\xff\xff\xff", b"\xa1x", b"\x91\x01"):
         broken = payload.replace(b"\xc4\x01x", wrong)
         assert broken != payload
@@ -224,7 +224,7 @@ def test_set_element_must_be_a_byte_string():
 
 
 def test_corrupt_payload_decodes_or_raises_malformed():
-    state = change(State(MAP), 0, [COUNTER_PATH, INCREMENT, 1], [SET_PATHS[1], ADD, b"x"])
+    state = change(CrdtState(MAP), 0, [COUNTER_PATH, INCREMENT, 1], [SET_PATHS[1], ADD, b"x"])
     payload = cv.encode(state)
     for at in range(len(payload)):
         for byte in (0, 0x7F, 0x90, 0xC0, 0xFF):

@@ -18,7 +18,7 @@ def splice_threshold(request, monkeypatch):
     monkeypatch.setattr(packed, "SPLICE_BYTES_MIN", request.param)
 
 
-def operation(rng: random.Random, read: cv.State, names: int) -> list[Any]:
+def operation(rng: random.Random, read: cv.CrdtState, names: int) -> list[Any]:
     """A random operation by a client that has read `read`."""
     kind, store, path = read.kind, read.store, []
     while kind == cv.MAP:
@@ -33,7 +33,7 @@ def operation(rng: random.Random, read: cv.State, names: int) -> list[Any]:
     return [path, verb, rng.randint(-9, 9) if verb == cv.INCREMENT else element]
 
 
-def stored(state: cv.State) -> packed.Packed:
+def stored(state: cv.CrdtState) -> packed.PackedState:
     return packed.decode(cv.encode(state))
 
 
@@ -43,7 +43,7 @@ def test_random_histories_match_the_specification(kind, seed):
     rng = random.Random(seed)
     names = 400 if seed % 2 else 3
     actors = [rng.randbytes(12) for _ in range(4)]
-    states = dict.fromkeys(actors, cv.State(kind))
+    states = dict.fromkeys(actors, cv.CrdtState(kind))
     for _ in range(60):
         actor, other = rng.choice(actors), states[rng.choice(actors)]
         state = states[actor]
@@ -60,7 +60,7 @@ def test_random_histories_match_the_specification(kind, seed):
         cv.validate(packed.encode(actual))
 
 
-def change(state: packed.Packed, *ops: Any, actor: bytes = b"m" * 12) -> packed.Packed:
+def change(state: packed.PackedState, *ops: Any, actor: bytes = b"m" * 12) -> packed.PackedState:
     return packed.apply(state, ops, actor, state.known.get(actor, 0) + 1, 1, {})
 
 
@@ -96,9 +96,9 @@ def test_an_add_that_needs_a_longer_array_header(size):
 )
 def test_a_field_keeps_its_type_within_and_across_updates(first):
     second = [[[cv.COUNTER, "f"]], cv.INCREMENT, 1]
-    with pytest.raises(cv.Mismatch):
+    with pytest.raises(cv.TypeMismatch):
         change(packed.empty(cv.MAP), first, second)
-    with pytest.raises(cv.Mismatch):
+    with pytest.raises(cv.TypeMismatch):
         change(change(packed.empty(cv.MAP), first), second)
 
 
@@ -117,7 +117,7 @@ def test_corrupt_states_raise_only_the_documented_errors():
     for at in range(len(payload)):
         for byte in (0, 2, 0x7F, 0x80, 0x90, 0xA0, 0xC0, 0xFF):
             tried += 1
-            with contextlib.suppress(Malformed, cv.Mismatch):
+            with contextlib.suppress(Malformed, cv.TypeMismatch):
                 state = packed.decode(payload[:at] + bytes([byte]) + payload[at + 1 :])
                 packed.encode(change(packed.merge([state, good]), *ops, actor=b"a" * 12))
                 accepted += 1
