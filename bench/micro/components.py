@@ -140,8 +140,8 @@ def _ring_cases() -> list[Case]:
     members = [ring.Member(f"n{i}", "127.0.0.1", 1, 2) for i in range(12)]
     shape = {member.name: (member.zone, member.weight) for member in members}
     table = ring.Table(members, 3, PARTITIONS)
-    skey = ring.storage_key(KEY, PARTITIONS)
-    record = encode_record(skey, PAYLOAD)
+    storage_key = ring.storage_key(KEY, PARTITIONS)
+    record = encode_record(storage_key, PAYLOAD)
     return [
         ("ring: key to owners", 1, lambda: table.owners(ring.partition_of(KEY, PARTITIONS))),
         ("ring: storage key", 1, lambda: ring.storage_key(KEY, PARTITIONS)),
@@ -150,8 +150,8 @@ def _ring_cases() -> list[Case]:
             1,
             lambda: planner.plan([()] * 1024, shape, 3),
         ),
-        ("record: checksum of 100 B", 1, lambda: encode_record(skey, PAYLOAD)),
-        ("record: verify 100 B", 1, lambda: intact(skey, record)),
+        ("record: checksum of 100 B", 1, lambda: encode_record(storage_key, PAYLOAD)),
+        ("record: verify 100 B", 1, lambda: intact(storage_key, record)),
     ]
 
 

@@ -87,10 +87,10 @@ def repair_cost(keys: list[bytes]) -> str:
         nodes = [host.node for host in ring.world.hosts.values() if host.node is not None]
         before = sum((node.stats for node in nodes), Counter[str]())
         for number, full in enumerate(keys):
-            skey = storage_key(full, ring.world.config.partitions)
+            row_key = storage_key(full, ring.world.config.partitions)
             obj = dvv.encode([(b"%012d" % number, 1, [(b"%016d" % number, 0, 1, 0, VALUE)])])
             for node in nodes[number == len(keys) // 2 :]:
-                node.replica.merge(partition_of_storage_key(skey), skey, obj, [])
+                node.replica.merge(partition_of_storage_key(row_key), row_key, obj, [])
         nodes[0].exchange.hurry_all()
         while nodes[0].replica.keys < len(keys):
             ring.advance(0.1)

@@ -137,10 +137,10 @@ class ExportFile:
         if not last:
             return None
         try:
-            skey = storage_key(parse_line(last, b"").full, self._scope.partitions)
+            cursor = storage_key(parse_line(last, b"").full, self._scope.partitions)
         except BadLine:
             raise self._invalid_line() from None
-        return partition_of_storage_key(skey), skey
+        return partition_of_storage_key(cursor), cursor
 
     def _invalid_line(self) -> Refused:
         return Refused(f"{self.partial} contains an invalid line. Start over with --restart")

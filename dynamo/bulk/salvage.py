@@ -28,7 +28,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.storage_keys import skey_key
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.items import KINDS, NEWEST, Properties
 from dynamo.core.values import dvv, newest
@@ -209,11 +209,11 @@ def merged_keys(
         ),
         key=itemgetter(0),
     )
-    for skey, key_rows in groupby(rows, itemgetter(0)):
+    for storage_key, key_rows in groupby(rows, itemgetter(0)):
         clock: dvv.Clock = []
         for _, row_clock in key_rows:
             clock = dvv.merge(clock, row_clock)
-        full = skey_key(skey)
+        full = full_key_of(storage_key)
         if values := _visible_values(
             readers, settings, full, clock, at_ms or int(time.time() * 1000)
         ):
@@ -243,18 +243,22 @@ def _rows(
     store: SalvageReader, space: int, totals: SalvageTotals, aside: bool, advance: Advance
 ) -> Iterator[ClockRow]:
     """Yield the decoded rows of a storage space in order."""
-    for skey, record in store.rows(space):
+    for storage_key, record in store.rows(space):
         advance(1)
         if space == spaces.ASIDE and not aside:
             totals.quarantined += 1
             continue
-        body = record[CHECKSUM_BYTES:] if intact(skey, record) else _corrected(skey, record)
+        body = (
+            record[CHECKSUM_BYTES:]
+            if intact(storage_key, record)
+            else _corrected(storage_key, record)
+        )
         if body is None:
-            totals.corrupt_keys.append(skey_key(skey))
+            totals.corrupt_keys.append(full_key_of(storage_key))
             continue
         clock = _clock(body)
         if clock is not None:
-            yield skey, clock
+            yield storage_key, clock
 
 
 def _clock(body: bytes) -> dvv.Clock | None:
@@ -265,9 +269,13 @@ def _clock(body: bytes) -> dvv.Clock | None:
         return dvv.decode(decode_hint(body).obj) or None
 
 
-def _corrected(skey: bytes, record: bytes) -> bytes | None:
+def _corrected(storage_key: bytes, record: bytes) -> bytes | None:
     """Correct a single flipped bit in a row, or return None if that is not the fault."""
-    check, body, number = record[:CHECKSUM_BYTES], bytearray(record[CHECKSUM_BYTES:]), seed(skey)
+    check, body, number = (
+        record[:CHECKSUM_BYTES],
+        bytearray(record[CHECKSUM_BYTES:]),
+        seed(storage_key),
+    )
     off_by = int.from_bytes(check, "big") ^ int.from_bytes(
         digest(body, number)[:CHECKSUM_BYTES], "big"
     )

@@ -53,7 +53,8 @@ _BULK: dict[type[Message], Callable[[Any], int]] = {
     m.Keys: lambda said: sum([len(row[0]) + 12 for row in said.rows]),
     m.Leaves: lambda said: 520 * len(said.groups),
     m.KeysAre: lambda said: (
-        sum(map(len, said.want)) + sum([len(skey) + len(obj) for skey, obj in said.objs])
+        sum(map(len, said.want))
+        + sum([len(storage_key) + len(obj) for storage_key, obj in said.objs])
     ),
 }
 

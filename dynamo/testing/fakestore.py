@@ -113,7 +113,7 @@ class FakeStore:
         """One page of keys with a value, in the ring's order, after `start`."""
         match, start, limit = op.params.match, op.params.start, op.params.limit
         rows = sorted((storage_key(key, PARTITIONS), key) for key in self._rows)
-        page = [(skey, key) for skey, key in rows if skey > start]
+        page = [(storage_key, key) for storage_key, key in rows if storage_key > start]
         upto = page[limit - 1][0] if len(page) > limit else b""
         keys = [
             key

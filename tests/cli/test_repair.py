@@ -25,10 +25,10 @@ def damage(ring: Ring, name: str, key: str) -> bool:
     """Flip a bit in a stopped node's record of `key`. Return False if it has no such record."""
     settings = load(ring.path / name / "node.toml", {})
     store = open_store(settings.data_dir, settings.durability, settings.label, settings.name)
-    skey = rings.storage_key(rings.full_key(b"default", key.encode()), PARTITIONS)
-    record = store.get(OBJECTS, skey)
+    storage_key = rings.storage_key(rings.full_key(b"default", key.encode()), PARTITIONS)
+    record = store.get(OBJECTS, storage_key)
     if record is not None:
-        store.put(OBJECTS, skey, record[:-1] + bytes([record[-1] ^ 1]))
+        store.put(OBJECTS, storage_key, record[:-1] + bytes([record[-1] ^ 1]))
     store.close()
     return record is not None
 

@@ -123,8 +123,8 @@ def test_corrupt_block_loses_only_its_rows_and_other_replicas_have_them(
     assert 0 < len(lost) < 60
     assert alone.about["rows_lost"] >= len(lost)
     (place,) = alone.about["missing"]
-    low, high = (skey(place[side]["key"]) for side in ("after", "before"))
-    assert all(low < skey(key) < high for key in lost)
+    low, high = (row_key(place[side]["key"]) for side in ("after", "before"))
+    assert all(low < row_key(key) < high for key in lost)
     assert place["node"] == "n1"
     together = salvage(capfdbinary, copy)
     assert set(together.lines) == whole
@@ -132,7 +132,7 @@ def test_corrupt_block_loses_only_its_rows_and_other_replicas_have_them(
     assert everything(copy) == before
 
 
-def skey(key: str) -> bytes:
+def row_key(key: str) -> bytes:
     return storage_key(full_key(b"default", key.encode()), PARTITIONS)
 
 
@@ -165,16 +165,16 @@ def change(data: Path, space: int, key: bytes, value: bytes) -> None:
 def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
     opened = open_database(data, False).database
-    records = {key: bytearray(opened[b"\0" + skey(key)]) for key in ("k1", "k2", "k3", "k4")}
+    records = {key: bytearray(opened[b"\0" + row_key(key)]) for key in ("k1", "k2", "k3", "k4")}
     opened.close()
     for key in records:
         records[key][3 if key == "k1" else 40] ^= 16
     records["k4"][50] ^= 1
     for key in ("k1", "k2", "k4"):
-        change(data, OBJECTS, skey(key), bytes(records[key]))
-    change(data, CORRUPT, skey("k3"), bytes(records["k3"]))
+        change(data, OBJECTS, row_key(key), bytes(records[key]))
+    change(data, CORRUPT, row_key("k3"), bytes(records["k3"]))
     opened = open_database(data, False).database
-    del opened[b"\0" + skey("k3")]
+    del opened[b"\0" + row_key("k3")]
     opened.close()
     output = salvage(capfdbinary, data)
     assert output.code == exits.UNHEALTHY
@@ -187,9 +187,9 @@ def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any)
 def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
     opened = open_database(data, False).database
-    record = opened[b"\0" + skey("k5")]
-    del opened[b"\0" + skey("k5")]
-    opened[bytes([ASIDE]) + skey("k5")] = record
+    record = opened[b"\0" + row_key("k5")]
+    del opened[b"\0" + row_key("k5")]
+    opened[bytes([ASIDE]) + row_key("k5")] = record
     opened.close()
     output = salvage(capfdbinary, data)
     assert ("k5" in output.lines, output.about["aside"], output.code) == (False, 1, exits.OK)
@@ -201,7 +201,7 @@ def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbina
     opened = open_database(data, False).database
     opened.flush()
     for number in range(0, KEYS, 3):  # a second SST file, which overwrites rows of the first
-        key = b"\0" + skey(f"k{number}")
+        key = b"\0" + row_key(f"k{number}")
         opened[key] = opened[key]
     opened.flush()
     opened.close()

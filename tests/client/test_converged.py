@@ -18,10 +18,14 @@ from tests.support.client_fakes import ring_is
 def lose_row(ring: Ring, name: str, bucket: str, key: str) -> None:
     """Silently remove one row from a node's store and Merkle tree."""
     node = ring.world.hosts[name].node
-    skey = rings.storage_key(rings.full_key(bucket.encode(), key.encode()), node.config.partitions)
+    storage_key = rings.storage_key(
+        rings.full_key(bucket.encode(), key.encode()), node.config.partitions
+    )
     store = node.replica._store
-    node.replica.trees.change(skey, int.from_bytes(store.get(OBJECTS, skey)[:8], "big"), -1)
-    store.delete(OBJECTS, skey)
+    node.replica.trees.change(
+        storage_key, int.from_bytes(store.get(OBJECTS, storage_key)[:8], "big"), -1
+    )
+    store.delete(OBJECTS, storage_key)
     store.commit()
 
 

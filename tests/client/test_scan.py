@@ -58,7 +58,7 @@ def filled(count: int = 40, **config) -> Hand:
 def keys_of(hand: Hand, partition: int, count: int = 40) -> list[str]:
     """Return the keys of a partition in storage order."""
     keys = [f"k{i}" for i in range(count) if hand.partition(f"k{i}") == partition]
-    return sorted(keys, key=hand.skey)
+    return sorted(keys, key=hand.storage_key)
 
 
 def test_page_lists_the_keys_of_its_partition_in_storage_order():
@@ -93,7 +93,7 @@ def test_filtered_rows_count_toward_the_page_limit():
     partition = hand.partition()
     keys, upto, _ = page(hand, "n1", partition, match=b"\x05other", limit=1)
     assert keys == []
-    assert upto == hand.skey(keys_of(hand, partition)[0])
+    assert upto == hand.storage_key(keys_of(hand, partition)[0])
 
 
 def test_tombstones_and_expired_values_are_left_out():
@@ -149,7 +149,9 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     hand.delete(owner, "gone")
     node = hand.nodes[owner]
     value = (value_id("v2"), 0, 1, 0, b"v2")
-    node.hints.take(hand.skey(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1)
+    node.hints.take(
+        hand.storage_key(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1
+    )
     hand.lose = lambda src, dst, message: True  # prevents hinted handoff
     assert page(hand, owner, hand.partition(), limit=1, ms=1)[0] == ["k"]
 
@@ -169,16 +171,16 @@ def test_unsynced_replica_marks_its_page():
 def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     hand = filled(exchange_ms=1_000_000)
     partition = hand.partition("k7")
-    store, skey = hand.stores["n2"], hand.skey("k7")
-    record = store.get(OBJECTS, skey)
+    store, storage_key = hand.stores["n2"], hand.storage_key("k7")
+    record = store.get(OBJECTS, storage_key)
     # Corrupt the record but keep its checksum, so that the Merkle root does not change.
-    store.put(OBJECTS, skey, record[:-1] + bytes([record[-1] ^ 1]))
+    store.put(OBJECTS, storage_key, record[:-1] + bytes([record[-1] ^ 1]))
     store.commit()
     hand.lose = lambda src, dst, message: True
     keys, _, synced = page(hand, "n2", partition, ms=1)
     assert keys == [key for key in keys_of(hand, partition) if key != "k7"]
     assert synced == 0, "its silence about k7 is no evidence"
-    assert store.get(CORRUPT, skey) is not None
+    assert store.get(CORRUPT, storage_key) is not None
     hand.settle()
     assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
 
@@ -240,11 +242,11 @@ def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple
     store, node = hand.stores["n1"], hand.nodes["n1"]
     for i in range(2 * rows):
         full = ring.full_key(b"default", b"%0*d" % (key_bytes, i))
-        skey = ring.storage_key(full, 2)
+        storage_key = ring.storage_key(full, 2)
         clock = [(b"a" * 12, 1, [(b"%016d" % i, 0, 1, 0, b"v" * value_bytes)])]
-        record = encode_record(skey, dvv.encode(clock))
-        store.put(OBJECTS, skey, record)
-        node.replica.trees.change(skey, tree_hash(record), 1)
+        record = encode_record(storage_key, dvv.encode(clock))
+        store.put(OBJECTS, storage_key, record)
+        node.replica.trees.change(storage_key, tree_hash(record), 1)
     store.commit()
     return hand, 0
 
@@ -253,7 +255,7 @@ def test_page_row_count_is_capped():
     hand, partition = full_partition(1_200)
     keys, upto, _ = page(hand, "n1", partition, limit=1 << 60)
     assert len(keys) == ROWS_MAX
-    assert upto == hand.skey(keys[-1])
+    assert upto == hand.storage_key(keys[-1])
 
 
 def test_a_page_is_bounded_in_bytes_of_rows_and_of_keys():
@@ -403,7 +405,7 @@ def everything(count: int = 40) -> list[str]:
 
 def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(hand):
     scanned = Walker(hand).all()
-    assert scanned == sorted(scanned, key=hand.skey)
+    assert scanned == sorted(scanned, key=hand.storage_key)
     assert sorted(scanned) == everything()
 
 

@@ -263,7 +263,7 @@ def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
     hand.settle()
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
 
-    monkeypatch.setattr(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
+    monkeypatch.setattr(Replica, "_drop_superseded", lambda self, storage_key, clock, ids: clock)
     monkeypatch.setattr(Visibility, "live_values", lambda self, clock: dvv.live(clock, 0))
     hand = retried_put()
     hand.settle()
@@ -325,9 +325,9 @@ def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, m
         record = hand.record(a)
         hand.kill(a)
         if how == "gone":
-            hand.stores[a].delete(OBJECTS, hand.skey())
+            hand.stores[a].delete(OBJECTS, hand.storage_key())
         else:
-            hand.stores[a].put(OBJECTS, hand.skey(), record[:-1] + b"?")
+            hand.stores[a].put(OBJECTS, hand.storage_key(), record[:-1] + b"?")
         hand.stores[a].commit()
         hand.start(a)
         hand.settle(2_000)
@@ -844,7 +844,7 @@ def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
     hand.put(a, "v1")
     record = bytearray(hand.record(b))
     record[0] ^= 1
-    hand.stores[b].put(OBJECTS, hand.skey(), bytes(record))
+    hand.stores[b].put(OBJECTS, hand.storage_key(), bytes(record))
     hand.stores[b].commit()
     assert hand.read(b) == ["v1"]
     hand.settle()

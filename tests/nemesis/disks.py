@@ -35,15 +35,15 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
     }
     strays: dict[str, list[bytes]] = {}
     for name, rows in held.items():
-        for skey, record in rows.items():
-            if not intact(skey, record):
-                oracle.accuse("I14", skey[4:], f"the row on {name} is corrupt on disk")
+        for storage_key, record in rows.items():
+            if not intact(storage_key, record):
+                oracle.accuse("I14", storage_key[4:], f"the row on {name} is corrupt on disk")
             elif _shows(record):
-                partition = owned[str(int.from_bytes(skey[:2], "big"))]
+                partition = owned[str(int.from_bytes(storage_key[:2], "big"))]
                 if name in partition:
-                    partition[name][skey[4:]] = record
+                    partition[name][storage_key[4:]] = record
                 else:
-                    strays.setdefault(name, []).append(skey[4:])
+                    strays.setdefault(name, []).append(storage_key[4:])
     oracle.rows_at_rest(owned)
     oracle.strays_at_rest(strays)
 

@@ -458,8 +458,11 @@ def test_symmetric_partition_excuses_only_requests_that_need_the_other_side(benc
 
 def test_row_of_an_unwritten_key_is_reported_at_rest(bench: Bench) -> None:
     key = ring.full_key(b"sim", b"nobody")
-    skey = ring.storage_key(key, CONFIG.partitions)
-    rows = {name: {skey: encode_record(skey, dvv.encode([(A, 1, [])]))} for name in ("n1",)}
+    storage_key = ring.storage_key(key, CONFIG.partitions)
+    rows = {
+        name: {storage_key: encode_record(storage_key, dvv.encode([(A, 1, [])]))}
+        for name in ("n1",)
+    }
     verdict._judge_rows(bench.world, rows)
     assert "I2" in bench.numbers()
 

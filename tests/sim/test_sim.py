@@ -285,8 +285,8 @@ class Ring:
         return self.ask(m.Put, PutParams(0, 0, m.SLOPPY, 0, b"\0v"), node, **how)
 
     def held_by(self) -> list[str]:
-        skey = ring.storage_key(KEY, CONFIG.partitions)
-        return [n for n, host in self.world.hosts.items() if host.disk.get(OBJECTS, skey)]
+        storage_key = ring.storage_key(KEY, CONFIG.partitions)
+        return [n for n, host in self.world.hosts.items() if host.disk.get(OBJECTS, storage_key)]
 
 
 def test_put_is_acknowledged_and_stored_on_all_replicas() -> None:

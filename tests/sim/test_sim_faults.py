@@ -548,11 +548,11 @@ def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
     for key in keys:
         cluster.put(key=key)
     limits = Limits(cluster.world, 2)
-    skeys = [ring.storage_key(key, 4) for key in keys]
-    for name, skey in zip(("n1", "n2", "n3"), skeys, strict=True):
-        assert limits.may_rot(name, skey)
-        cluster.world.rot(name, OBJECTS, skey, 20, 1)
-    assert not limits.may_rot("n2", skeys[0])
+    storage_keys = [ring.storage_key(key, 4) for key in keys]
+    for name, storage_key in zip(("n1", "n2", "n3"), storage_keys, strict=True):
+        assert limits.may_rot(name, storage_key)
+        cluster.world.rot(name, OBJECTS, storage_key, 20, 1)
+    assert not limits.may_rot("n2", storage_keys[0])
     assert not limits.may_lose("n2")
 
 

@@ -321,7 +321,7 @@ class Trial(Ring):
             for name in hit:
                 record = bytearray(self.record(name, key))
                 record[self.rng.randrange(len(record))] ^= 1 << self.rng.randrange(8)
-                self.stores[name].put(OBJECTS, self.skey(key), bytes(record))
+                self.stores[name].put(OBJECTS, self.storage_key(key), bytes(record))
                 self.stores[name].commit()
 
     def _die_at_start(self) -> None:
@@ -382,7 +382,7 @@ class Trial(Ring):
         for name in self.names:
             for key, value in self.truth.items():
                 if key in self.hopeless:
-                    if self.skey(key) not in self.nodes[name].replica.missing:
+                    if self.storage_key(key) not in self.nodes[name].replica.missing:
                         self.wrong.append(f"{name} does not report {key}, corrupt on all replicas")
                 elif self.values(name, key) != [value]:
                     self.wrong.append(f"{name} holds {_names(self.values(name, key))} for {key}")
@@ -665,8 +665,8 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
     copies: dict[bytes, list[bytes]] = {}
     for name in pids:
         with SalvageReader(path / name / "data", tmp_path / name) as store:
-            for skey, record in store.rows(OBJECTS):
-                copies.setdefault(skey, []).append(record)
+            for storage_key, record in store.rows(OBJECTS):
+                copies.setdefault(storage_key, []).append(record)
             assert store.gaps == []
     assert {len(records) for records in copies.values()} == {3}
     assert {len(set(records)) for records in copies.values()} == {1}

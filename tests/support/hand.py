@@ -98,7 +98,7 @@ class Hand:
     def full(self, key: str = "k") -> bytes:
         return ring.full_key(b"default", key.encode())
 
-    def skey(self, key: str = "k") -> bytes:
+    def storage_key(self, key: str = "k") -> bytes:
         return ring.storage_key(self.full(key), self.config.partitions)
 
     # --- time and messages --------------------------------------------------------------------
@@ -293,7 +293,7 @@ class Hand:
 
     def row(self, name: str, key: str = "k") -> dvv.Clock:
         """Return the clock that a node's store holds for a key."""
-        record = self.stores[name].get(OBJECTS, self.skey(key))
+        record = self.stores[name].get(OBJECTS, self.storage_key(key))
         return dvv.decode(record[CHECKSUM_BYTES:]) if record else []
 
     def values(self, name: str, key: str = "k") -> list[str]:
@@ -327,16 +327,16 @@ class Hand:
     def forget_row(self, name: str, key: str = "k", row: bytes | None = None) -> None:
         """Silently delete a row from a node's store, or roll it back to the record `row`."""
         node = self.nodes[name]
-        old = self.stores[name].get(OBJECTS, self.skey(key))
-        node.replica.trees.change(self.skey(key), tree_hash(old), -1)
+        old = self.stores[name].get(OBJECTS, self.storage_key(key))
+        node.replica.trees.change(self.storage_key(key), tree_hash(old), -1)
         if row is None:
-            self.stores[name].delete(OBJECTS, self.skey(key))
+            self.stores[name].delete(OBJECTS, self.storage_key(key))
         else:
-            self.stores[name].put(OBJECTS, self.skey(key), row)
-            node.replica.trees.change(self.skey(key), tree_hash(row), 1)
+            self.stores[name].put(OBJECTS, self.storage_key(key), row)
+            node.replica.trees.change(self.storage_key(key), tree_hash(row), 1)
         self.stores[name].commit()
 
     def record(self, name: str, key: str = "k") -> bytes:
-        record = self.stores[name].get(OBJECTS, self.skey(key))
+        record = self.stores[name].get(OBJECTS, self.storage_key(key))
         assert record is not None
         return record

@@ -15,7 +15,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import key_json, key_text, plural, size_text
 from dynamo.core.base import spaces
-from dynamo.core.base.storage_keys import skey_key
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import split_key
 
 LISTED_MAX = 5  # ranges and keys that are listed, of each kind
@@ -141,18 +141,18 @@ def _print_summary(
         )
 
 
-def _key_json(skey: bytes | None) -> Any:
-    if skey is None:
+def _key_json(storage_key: bytes | None) -> Any:
+    if storage_key is None:
         return None
-    full = skey_key(skey)
+    full = full_key_of(storage_key)
     bucket, _ = split_key(full)
     return {"bucket": key_json(bucket), "key": key_field(full)}
 
 
-def _key_text(skey: bytes | None) -> str:
+def _key_text(storage_key: bytes | None) -> str:
     """Format a storage key, including its bucket unless that is the default."""
-    if skey is None:
+    if storage_key is None:
         return "the end"
-    full = skey_key(skey)
+    full = full_key_of(storage_key)
     bucket, _ = split_key(full)
     return key_label(full) if bucket == b"default" else f"{key_text(bucket)}/{key_label(full)}"

@@ -60,7 +60,7 @@ from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key, skey_leaf
+from dynamo.core.base.storage_keys import full_key_of, leaf_of, partition_of_storage_key
 from dynamo.core.cluster import ring as rings
 from dynamo.core.quorum.levels import quorum
 
@@ -157,8 +157,8 @@ class Walk:
         if not self._ready:
             return None
         scanned = self._ready.popleft()
-        skey = rings.storage_key(scanned.full, self.partitions)
-        self._taken = (partition_of_storage_key(skey), skey)
+        storage_key = rings.storage_key(scanned.full, self.partitions)
+        self._taken = (partition_of_storage_key(storage_key), storage_key)
         return scanned
 
     @property
@@ -187,8 +187,8 @@ class Walk:
     @property
     def share(self) -> float:
         """The fraction of the ring that has been scanned, from 0 to 1."""
-        partition, skey = self.position
-        leaf = skey_leaf(skey) / rings.LEAVES if skey else 0.0
+        partition, storage_key = self.position
+        leaf = leaf_of(storage_key) / rings.LEAVES if storage_key else 0.0
         return (partition + leaf) / self._partitions if self._partitions else 0.0
 
     def fetch(self) -> Fetch:
@@ -358,14 +358,16 @@ class Walk:
     def _checked(self, keys: list[Any], partition: int) -> list[bytes]:
         storage_keys = []
         for key in keys:
-            skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
+            storage_key = (
+                rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
+            )
             if (
-                not skey
-                or partition_of_storage_key(skey) != partition
+                not storage_key
+                or partition_of_storage_key(storage_key) != partition
                 or not groups.matches(key, self.match)
             ):
                 raise Malformed(f"a replica of partition {partition} listed a key outside the scan")
-            storage_keys.append(skey)
+            storage_keys.append(storage_key)
         return storage_keys
 
     def _listings_of(self, results: Results) -> dict[tuple[int, str], _Listing]:
@@ -389,7 +391,12 @@ class Walk:
                 break
             # Stop at the slowest replica's position, since it has not listed anything beyond.
             end = min((listings.upto for listings in lists if listings.upto), default=b"")
-            named = {skey for listings in lists for skey in listings.keys if not end or skey <= end}
+            named = {
+                storage_key
+                for listings in lists
+                for storage_key in listings.keys
+                if not end or storage_key <= end
+            }
             self._keys.extend(sorted(named))
             following = self._partitions if groups.is_grouped(self.match) else partition + 1
             self._front = (partition, end) if end else (following, b"")
@@ -455,32 +462,32 @@ class Walk:
         affordable = READ_BYTES // self._value_bytes if self._value_bytes else PACE_MIN
         count = min(len(self._keys), self._pace, max(affordable, READ_KEYS_MIN))
         # Remove keys only once they are read, because the caller may be interrupted and resume.
-        skeys = list(islice(self._keys, count))
+        storage_keys = list(islice(self._keys, count))
         ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
         spots = self._next_positions() if ahead else []
         began = self._clock()
-        reads = ((skey, self._get_one(skey)) for skey in skeys)
+        reads = ((storage_key, self._get_one(storage_key)) for storage_key in storage_keys)
         results: Results = yield from batch(chain(self._ask(spots), reads), False, self._options)
         if ahead:
             self._absorb(spots, self._listings_of(results))
         self._grow()
         size = 0
-        for skey in skeys:
-            error = results.failed.get(skey)
+        for storage_key in storage_keys:
+            error = results.failed.get(storage_key)
             if error is not None:
                 if not self._ready:
-                    raise self._unreadable(skey, error)
+                    raise self._unreadable(storage_key, error)
                 return
             self._keys.popleft()
-            self._read_upto = (partition_of_storage_key(skey), skey)
-            scanned = ScannedKey(skey_key(skey), results.found[skey], began)
+            self._read_upto = (partition_of_storage_key(storage_key), storage_key)
+            scanned = ScannedKey(full_key_of(storage_key), results.found[storage_key], began)
             if scanned.response.values:
                 self._ready.append(scanned)
                 size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.response.values)
         self._value_bytes = max(size // count, 1)
 
-    def _get_one(self, skey: bytes) -> Flow[Op]:
-        op = self._get(skey_key(skey), self._count(partition_of_storage_key(skey)))
+    def _get_one(self, storage_key: bytes) -> Flow[Op]:
+        op = self._get(full_key_of(storage_key), self._count(partition_of_storage_key(storage_key)))
         yield op
         if op.error is not None:
             raise op.error
@@ -494,17 +501,17 @@ class Walk:
         assert self._ring is not None, "the ring is fetched first"
         return (self._few.get(partition) or self._ring.r) if self._partial else None
 
-    def _unreadable(self, skey: bytes, error: Exception) -> Exception:
+    def _unreadable(self, storage_key: bytes, error: Exception) -> Exception:
         """Convert a failed read into an error from which the scan can resume."""
         if not isinstance(error, OperationError | ConnectionFailed):
             return error
-        partition = partition_of_storage_key(skey)
+        partition = partition_of_storage_key(storage_key)
         stopped = ScanUnavailable(
             f"the scan stopped at partition {partition} of {self._partitions}: {error}",
             arc=partition,
             cursor=self.cursor,
             op="scan",
-            key=shown_key(skey_key(skey)),
+            key=shown_key(full_key_of(storage_key)),
             required=getattr(error, "required", 0),
             received=getattr(error, "received", 0),
         )

@@ -45,7 +45,7 @@ from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
 from dynamo.core.cluster.buckets import listed as bucket_list
@@ -287,9 +287,9 @@ class Inspection:
             ):
                 continue
             total = 0
-            for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
+            for storage_key, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
                 left -= 1
-                if groups.matches(skey_key(skey), head):
+                if groups.matches(full_key_of(storage_key), head):
                     total ^= tree_hash(record)
             found[str(partition)] = f"{total:016x}"
         return found
@@ -345,12 +345,12 @@ class Inspection:
 
     def key(self, full: bytes, actors: Sequence[bytes] = ()) -> reports.Key:
         """Return a key's placement, its row and hint here, and which of `actors` were purged."""
-        skey = ring.storage_key(full, self._config.partitions)
-        partition = partition_of_storage_key(skey)
+        storage_key = ring.storage_key(full, self._config.partitions)
+        partition = partition_of_storage_key(storage_key)
         register = self._table.registers[partition]
-        record: bytes = self._store.get(OBJECTS, skey) or b""
+        record: bytes = self._store.get(OBJECTS, storage_key) or b""
         # Do not quarantine a corrupt record here: queries have no side effects.
-        corrupt = bool(record) and not intact(skey, record)
+        corrupt = bool(record) and not intact(storage_key, record)
         held = properties_of(self._cluster.properties, full)
         clock = [] if corrupt else dvv.decode(record[CHECKSUM_BYTES:])
         return {
@@ -362,10 +362,12 @@ class Inspection:
             "fallbacks": self._table.fallbacks(partition, lambda name: True),
             "owner": self._name in register.cur,
             "synced": self._name in register.cur and self._replica.identity.synced(partition),
-            "corrupt": corrupt or self._store.get(CORRUPT, skey) is not None,
-            "row": self._object(skey, record[CHECKSUM_BYTES:]) if record and not corrupt else None,
-            "hint": self._hint(skey),
-            "deleted": self._others.deleted_key(skey),
+            "corrupt": corrupt or self._store.get(CORRUPT, storage_key) is not None,
+            "row": self._object(storage_key, record[CHECKSUM_BYTES:])
+            if record and not corrupt
+            else None,
+            "hint": self._hint(storage_key),
+            "deleted": self._others.deleted_key(storage_key),
             "purged": {
                 a.hex(): n for a, n in self._replica.purged(partition, clock, actors).items()
             },
@@ -373,18 +375,18 @@ class Inspection:
             "equal_ms": self._exchange.peer_progress.equal_ms(partition, self._turn.now_ms),
         }
 
-    def _hint(self, skey: bytes) -> reports.KeyHint | None:
-        row = self._hints.row(skey)
+    def _hint(self, storage_key: bytes) -> reports.KeyHint | None:
+        row = self._hints.row(storage_key)
         if row is None:
             return None
         hint_targets, since_wall_ms, obj, _ = row
-        shown = self._object(skey, obj) if obj else None  # None: the hint refers to the row
+        shown = self._object(storage_key, obj) if obj else None  # None: the hint refers to the row
         return {"homes": hint_targets, "since_wall_ms": since_wall_ms, "obj": shown}
 
-    def _object(self, skey: bytes, obj: bytes) -> reports.StoredObject:
-        partition = partition_of_storage_key(skey)
+    def _object(self, storage_key: bytes, obj: bytes) -> reports.StoredObject:
+        partition = partition_of_storage_key(storage_key)
         return {
-            "digest": encode_record(skey, obj)[:CHECKSUM_BYTES].hex(),
+            "digest": encode_record(storage_key, obj)[:CHECKSUM_BYTES].hex(),
             "entries": [
                 {
                     "actor": actor.hex(),

@@ -10,7 +10,7 @@ from collections import Counter
 
 from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.rows.trees import MerkleTrees
 
@@ -28,7 +28,7 @@ def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.Large
         span = OBJECTS, leaf + b"\0", leaf + b"\1"
         counts: Counter[bytes] = Counter()
         for ends in zip(store.scan(*span), store.scan_reverse(*span), strict=False):
-            first, last = (groups.prefix_of(skey_key(skey)) for skey, _ in ends)
+            first, last = (groups.prefix_of(full_key_of(storage_key)) for storage_key, _ in ends)
             if first == last:
                 counts[first] += left
                 break

@@ -23,7 +23,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
@@ -67,10 +67,13 @@ class Repair:
         """Return the hex full keys that are quarantined here and have no intact replica."""
         registers, me = self._table.registers, self._me
         open_ = self._exchange.sync_status.open  # these may still be repaired
-        missing = [(skey, partition_of_storage_key(skey)) for skey in self._replica.missing]
+        missing = [
+            (storage_key, partition_of_storage_key(storage_key))
+            for storage_key in self._replica.missing
+        ]
         lost = [
-            skey_key(skey).hex()
-            for skey, partition in missing
+            full_key_of(storage_key).hex()
+            for storage_key, partition in missing
             if me in registers[partition].readers and partition not in open_
         ]
         return lost[:LOST_MAX]

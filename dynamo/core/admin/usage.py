@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -91,19 +91,19 @@ class Usage:
             if not is_replica or not self._replica.identity.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue
-            for skey, record in self._store.scan(
+            for storage_key, record in self._store.scan(
                 OBJECTS, start, ring.partition_range(partition)[1]
             ):
                 if rows >= PAGE_ROWS or size >= PAGE_BYTES:
-                    page["cursors"][str(partition)] = skey.hex()
+                    page["cursors"][str(partition)] = storage_key.hex()
                     return
                 rows += 1
                 size += len(record)
-                full = skey_key(skey)
-                if matches(full, match) and intact(skey, record):
+                full = full_key_of(storage_key)
+                if matches(full, match) and intact(storage_key, record):
                     clock = dvv.decode(record[CHECKSUM_BYTES:])
                     if live := self._visibility.visible_values(
                         clock, self._visibility.is_last_write_wins(full)
                     ):
-                        yield LiveKey(full, len(skey) + len(record), len(live))
+                        yield LiveKey(full, len(storage_key) + len(record), len(live))
             page["cursors"][str(partition)] = ""

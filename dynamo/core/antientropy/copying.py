@@ -194,13 +194,15 @@ class Copies:
         """Return the delay before rechecking a peer, or 0 if it has all the pushed rows."""
         owed = copy.owed.get(walk.peer)
         if owed is None:
-            owed = copy.owed[walk.peer] = {skey: sent for skey, (sent, _) in walk.pushed.items()}
+            owed = copy.owed[walk.peer] = {
+                storage_key: sent for storage_key, (sent, _) in walk.pushed.items()
+            }
             return PUSHED_MS if owed else 0
         before = len(owed)
-        for skey, context in list(owed.items()):
-            _, held = walk.pushed.get(skey, (context, context))  # not resent: the peer has it
+        for storage_key, context in list(owed.items()):
+            _, held = walk.pushed.get(storage_key, (context, context))  # the peer has it
             if all(held.get(actor, 0) >= n for actor, n in context.items()):
-                del owed[skey]
+                del owed[storage_key]
         if not owed:
             return 0
         return PUSHED_MS if len(owed) < before else RETRY_MS

@@ -114,14 +114,14 @@ class ExchangeReplies:
         )
         mine = dict(rows)
         objs = [
-            [skey, record[CHECKSUM_BYTES:]]
-            for skey, record in rows
-            if theirs.get(skey) != record[:CHECKSUM_BYTES]
+            [storage_key, record[CHECKSUM_BYTES:]]
+            for storage_key, record in rows
+            if theirs.get(storage_key) != record[:CHECKSUM_BYTES]
         ]
         want = [
-            skey
-            for skey, check in theirs.items()
-            if skey < upto and mine.get(skey, b"")[:CHECKSUM_BYTES] != check
+            storage_key
+            for storage_key, check in theirs.items()
+            if storage_key < upto and mine.get(storage_key, b"")[:CHECKSUM_BYTES] != check
         ]
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))

@@ -175,9 +175,9 @@ class Gaps:
             for partition in partition_ids:
                 replica.identity.retire(partition, "rows lost")
         replica.ids.forget_for_range(start, end, partition_ids)
-        for skey, _ in list(self._store.scan(EXPIRY, start, end)):
-            if self._store.get(OBJECTS, skey) is None:
-                replica.expiry_index.drop(skey)
+        for storage_key, _ in list(self._store.scan(EXPIRY, start, end)):
+            if self._store.get(OBJECTS, storage_key) is None:
+                replica.expiry_index.drop(storage_key)
         self._keep()
 
     def _open(self, partition: int) -> None:
@@ -194,10 +194,10 @@ class Gaps:
             trees.start_rebuild(partition)
 
     def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:
-        for skey in self._replica.missing:
-            inside = start <= skey and (end is None or skey < end)
-            if inside and self._store.get(CORRUPT, skey) is None:
-                self._store.put(CORRUPT, skey, b"")
+        for storage_key in self._replica.missing:
+            inside = start <= storage_key and (end is None or storage_key < end)
+            if inside and self._store.get(CORRUPT, storage_key) is None:
+                self._store.put(CORRUPT, storage_key, b"")
         if self._starting:
             for partition in partitions_between(start, end, self._partitions):
                 if not self._is_alone(partition):

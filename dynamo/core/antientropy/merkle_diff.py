@@ -29,7 +29,7 @@ from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
@@ -155,7 +155,7 @@ class MerkleDiff:
         end = spans[SPANS_MAX][0] if len(spans) > SPANS_MAX else walk.end
         limit = self._config.exchange_rows
         rows, upto = read_page(self._replica, walk.at, end, spans, limit)
-        page = [[skey, record[:CHECKSUM_BYTES]] for skey, record in rows]
+        page = [[storage_key, record[:CHECKSUM_BYTES]] for storage_key, record in rows]
         asked = [span for span in spans[:SPANS_MAX] if span[0] < upto]
         wait_ms = self._config.background_timeout_ms
         self._outbox.append(
@@ -220,19 +220,19 @@ class MerkleDiff:
         want = message.want
         if not walk.at <= message.upto <= walk.end:
             raise Malformed("KEYS_ARE goes beyond its page")
-        if not all(type(skey) is bytes for skey in want):
+        if not all(type(storage_key) is bytes for storage_key in want):
             raise Malformed("KEYS_ARE requests an invalid key")
         before = walk.bytes
         brought: dict[bytes, bytes] = {}
         for pair in message.objs:
             if type(pair) is not list or list(map(type, pair)) != [bytes, bytes]:
                 raise Malformed("KEYS_ARE objs are [storage key, obj]")
-            skey, obj = pair
-            self._take(walk, skey, obj)
-            brought[skey] = obj
-            walk.bytes += len(skey) + len(obj)
-        for skey in want:
-            self._push(walk, skey, brought.get(skey, b""))
+            storage_key, obj = pair
+            self._take(walk, storage_key, obj)
+            brought[storage_key] = obj
+            walk.bytes += len(storage_key) + len(obj)
+        for storage_key in want:
+            self._push(walk, storage_key, brought.get(storage_key, b""))
         walk.rows += len(message.objs)
         walk.keys += len({*want, *brought})
         walk.counts = walk.counts and bool(message.counts)
@@ -241,10 +241,13 @@ class MerkleDiff:
         self.stats["exchange_bytes"] += walk.bytes - before
         self.stats["compare_bytes"] += sum(map(len, want))
 
-    def _take(self, walk: Walk, skey: bytes, obj: bytes) -> None:
-        if skey != ring.storage_key(skey_key(skey), self._config.partitions) or not obj:
+    def _take(self, walk: Walk, storage_key: bytes, obj: bytes) -> None:
+        if (
+            storage_key != ring.storage_key(full_key_of(storage_key), self._config.partitions)
+            or not obj
+        ):
             raise Malformed("KEYS_ARE with a misplaced key")
-        if partition_of_storage_key(skey) != walk.partition:
+        if partition_of_storage_key(storage_key) != walk.partition:
             raise Malformed("KEYS_ARE with a key from another partition")
         if not self._replica.has_room(obj):
             walk.moved = True  # retried until there is room
@@ -253,26 +256,26 @@ class MerkleDiff:
         # values would reappear once the ids expire from memory.
         told = self._heard(walk.partition, walk.peer)
         dead = [x for x in dvv.ids_of(dvv.decode(obj)) if x in told] if told else []
-        self._replica.merge(walk.partition, skey, obj, dead)
+        self._replica.merge(walk.partition, storage_key, obj, dead)
         self.stats["exchange_pulled"] += 1
 
-    def _push(self, walk: Walk, skey: bytes, theirs: bytes) -> None:
+    def _push(self, walk: Walk, storage_key: bytes, theirs: bytes) -> None:
         """Send a row that the peer wants, unless the peer's version already contains it."""
-        if partition_of_storage_key(skey) != walk.partition:
+        if partition_of_storage_key(storage_key) != walk.partition:
             raise Malformed("KEYS_ARE wants a key from another partition")
-        obj = self._replica.obj(skey)
+        obj = self._replica.obj(storage_key)
         if obj and obj != theirs:
             clock, known = dvv.decode(obj), self._replica.superseded_ids
             dead = [put_id for put_id in dvv.ids_of(clock) if put_id in known]
             if walk.stays:
                 held = dvv.context_of(dvv.decode(theirs))
-                walk.pushed[skey] = dvv.context_of(clock), held
+                walk.pushed[storage_key] = dvv.context_of(clock), held
             register = self._table.registers[walk.partition]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
                 0,
                 wait_ms,
-                skey_key(skey),
+                full_key_of(storage_key),
                 register.ver,
                 register.phase,
                 "",
@@ -283,5 +286,5 @@ class MerkleDiff:
                 obj,
             )
             self._outbox.append((walk.peer, message))
-            walk.bytes += len(skey) + len(obj)
+            walk.bytes += len(storage_key) + len(obj)
             self.stats["exchange_pushed"] += 1

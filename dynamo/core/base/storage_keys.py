@@ -8,24 +8,28 @@ The numbers are big-endian, so each partition and each leaf is one contiguous ra
 from __future__ import annotations
 
 
-def partition_of_storage_key(skey: bytes) -> int:
+def partition_of_storage_key(storage_key: bytes) -> int:
     """Return the partition of a storage key. A truncated key from a peer does not raise."""
-    return skey[0] << 8 | skey[1] if len(skey) > 1 else int.from_bytes(skey, "big")
+    return (
+        storage_key[0] << 8 | storage_key[1]
+        if len(storage_key) > 1
+        else int.from_bytes(storage_key, "big")
+    )
 
 
-def skey_leaf(skey: bytes) -> int:
+def leaf_of(storage_key: bytes) -> int:
     """Return the Merkle leaf of a storage key, from 0 to 4095."""
-    return skey[2] << 8 | skey[3]
+    return storage_key[2] << 8 | storage_key[3]
 
 
-def skey_key(skey: bytes) -> bytes:
+def full_key_of(storage_key: bytes) -> bytes:
     """Return the full key (bucket and key) of a storage key."""
-    return skey[4:]
+    return storage_key[4:]
 
 
-def skey_prefix(skey: bytes) -> bytes:
+def partition_prefix_of(storage_key: bytes) -> bytes:
     """Return the leading bytes that all storage keys of this key's partition share."""
-    return skey[:2]
+    return storage_key[:2]
 
 
 def partitions_between(start: bytes, end: bytes | None, partitions: int) -> range:

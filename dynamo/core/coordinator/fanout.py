@@ -215,7 +215,7 @@ class Fanout:
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.acked_by:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
-            self._replica.merge(op.partition, op.skey, op.obj, op.superseded)
+            self._replica.merge(op.partition, op.storage_key, op.obj, op.superseded)
             op.step = self._turn.step
             op.count_ack(self._me, "")
         self.replicate(op)
@@ -295,7 +295,7 @@ class Fanout:
         replica = self._replica
         if not op.is_owner:
             return False
-        record = replica.record(op.skey)
+        record = replica.record(op.storage_key)
         if op.actor.startswith(replica.identity.prefix(op.partition)):
             if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECKSUM_BYTES:])):
                 return False
@@ -314,7 +314,7 @@ class Fanout:
         try:
             op.clock, op.obj, op.actor, op.n, op.superseded = replica.put(
                 op.partition,
-                op.skey,
+                op.storage_key,
                 record,
                 clock,
                 op.context,

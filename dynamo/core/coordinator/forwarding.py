@@ -67,13 +67,15 @@ class ForwardOperation(Operation):
         stats: dict[str, int],
         client: Client,
         request: m.Put | m.Get,
-        skey: bytes,
+        storage_key: bytes,
         deadline_ms: int,
         register: Ownership,
         fallback: Callable[[int], None],
     ) -> None:
         size = len(request.value) if isinstance(request, m.Put) else 0
-        super().__init__(client, request.req, request.key, skey, register, (), deadline_ms, 0, size)
+        super().__init__(
+            client, request.req, request.key, storage_key, register, (), deadline_ms, 0, size
+        )
         self._config = config
         self._detector = routing.detector
         self._operations = operations
@@ -212,7 +214,7 @@ class Forwarding:
         self,
         client: Client,
         request: m.Put | m.Get,
-        skey: bytes,
+        storage_key: bytes,
         deadline_ms: int,
         register: Ownership,
         fallback: Callable[[int], None],
@@ -227,7 +229,7 @@ class Forwarding:
             self._stats,
             client,
             request,
-            skey,
+            storage_key,
             deadline_ms,
             register,
             fallback,

@@ -49,15 +49,15 @@ class GroupPages:
         rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
         keys: list[bytes] = []
         size = listed = largest = 0
-        for examined, (skey, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
+        for examined, (storage_key, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
             self._step_rows += 1
-            key, live, before = skey[len(head) :], False, size
+            key, live, before = storage_key[len(head) :], False, size
             for _, space, record in same:
                 size += len(record)
                 live = live or (
-                    space != CORRUPT and self._scanning.has_live_value(skey, space, record)
+                    space != CORRUPT and self._scanning.has_live_value(storage_key, space, record)
                 )
-            if live or skey in self._replica.missing:
+            if live or storage_key in self._replica.missing:
                 keys.append(key)
                 listed += len(key)
                 largest = max(largest, size - before)
@@ -70,13 +70,13 @@ class GroupPages:
         """Yield a space's rows. The first read is small, because it usually fills the page."""
         scan = self._store.scan_reverse if span.reverse else self._store.scan
         low, high, first = head + span.low, head + span.high, span.limit + 1
-        for skey, record in scan(space, low, high, first):
-            yield skey, space, record
+        for storage_key, record in scan(space, low, high, first):
+            yield storage_key, space, record
             first -= 1
         if not first:
-            low, high = (low, skey) if span.reverse else (skey + b"\0", high)
-            for skey, record in scan(space, low, high):
-                yield skey, space, record
+            low, high = (low, storage_key) if span.reverse else (storage_key + b"\0", high)
+            for storage_key, record in scan(space, low, high):
+                yield storage_key, space, record
 
 
 def merged(pages: list[KeyPage], span: m.Span) -> KeyPage:

@@ -31,32 +31,34 @@ class LocalCopy:
         self._table = context.component(Table)
         self.hints = context.component(Hints)
 
-    def obj(self, skey: bytes, is_owner: bool) -> bytes:
+    def obj(self, storage_key: bytes, is_owner: bool) -> bytes:
         """The object held, b"" for none."""
-        return self._replica.obj(skey) if is_owner else self.hints.peek(skey)
+        return self._replica.obj(storage_key) if is_owner else self.hints.peek(storage_key)
 
-    def for_reader(self, partition: int, skey: bytes) -> LocalRecord:
+    def for_reader(self, partition: int, storage_key: bytes) -> LocalRecord:
         """The record to return for another node's read."""
         if self._me in self._table.owners(partition):
-            record = self._replica.record(skey)
-            return LocalRecord(record, self._replica.counts_toward_r(partition, skey, record))
+            record = self._replica.record(storage_key)
+            return LocalRecord(
+                record, self._replica.counts_toward_r(partition, storage_key, record)
+            )
         if self._me in self._table.writers(partition):
-            return LocalRecord(self._replica.record(skey), False)
-        obj = self.hints.peek(skey)
-        return LocalRecord(encode_record(skey, obj) if obj else b"", bool(obj))
+            return LocalRecord(self._replica.record(storage_key), False)
+        obj = self.hints.peek(storage_key)
+        return LocalRecord(encode_record(storage_key, obj) if obj else b"", bool(obj))
 
     # --- puts that are coordinated here -----------------------------------------------------------
 
     def has_put(self, op: PutOperation) -> bool:
         """Whether the put is stored here and has not been superseded."""
-        return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
+        return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.storage_key, op.is_owner)))
 
     def merge_remote(self, op: PutOperation, obj: bytes) -> None:
         """Merge what another node knows of the key."""
         if op.is_owner:
-            self._replica.merge(op.partition, op.skey, obj)
+            self._replica.merge(op.partition, op.storage_key, obj)
         else:
-            self.hints.add(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
+            self.hints.add(op.storage_key, op.owners[0], obj, True, self._turn.wall_ms)
 
     def store_put(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> None:
         """Store the put under a new dot. On a replica, `record` is the current row."""
@@ -64,7 +66,7 @@ class LocalCopy:
         if op.is_owner:
             stored = self._replica.put(
                 op.partition,
-                op.skey,
+                op.storage_key,
                 record,
                 clock,
                 op.context,
@@ -74,7 +76,7 @@ class LocalCopy:
             )
         else:
             stored = self.hints.store_put(
-                op.skey,
+                op.storage_key,
                 op.owners,
                 op.context,
                 op.value,
@@ -86,4 +88,4 @@ class LocalCopy:
 
     def store_own_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
-        self.hints.add_own(op.skey, hint_target, self._turn.wall_ms, op.superseded)
+        self.hints.add_own(op.storage_key, hint_target, self._turn.wall_ms, op.superseded)

@@ -89,16 +89,18 @@ class CrdtPacer:
         """Call `start` now or in a later step, or reject the write with OVERLOADED."""
         self.advance()
         key, size, now_ms = request.key, len(request.value), self._turn.now_ms
-        skey = ring.storage_key(key, self._table.partitions)
+        storage_key = ring.storage_key(key, self._table.partitions)
         partition = ring.partition_of(key, self._table.partitions)
-        if skey not in self._sizes:
-            self._sizes[skey] = len(
-                self._copy.obj(skey, self._me in self._table.writers(partition))
+        if storage_key not in self._sizes:
+            self._sizes[storage_key] = len(
+                self._copy.obj(storage_key, self._me in self._table.writers(partition))
             )
-        cost = self._sizes[skey] + REQUEST_WEIGHT * size
+        cost = self._sizes[storage_key] + REQUEST_WEIGHT * size
         if cost < PACED_BYTES_MIN:
             start()
-        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, request, partition):
+        elif self._sizes[storage_key] >= HEAVY_BYTES and self._is_redundant(
+            client, request, partition
+        ):
             self._fail(
                 client, request.req, "leaves this update of a large CRDT to the first replica"
             )
@@ -108,7 +110,7 @@ class CrdtPacer:
             # Give up early enough for the write to finish, or for the rejection to arrive.
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
             register = self._table.registers[partition]
-            fields = (client, request.req, key, skey, register, (), until_ms, 0, size)
+            fields = (client, request.req, key, storage_key, register, (), until_ms, 0, size)
             self._enqueue(QueuedWrite(self, start, cost, *fields))
 
     def advance(self) -> None:

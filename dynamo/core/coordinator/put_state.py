@@ -77,7 +77,7 @@ class PutOperation(Operation):
         client: Client,
         client_req: int,
         key: bytes,
-        skey: bytes,
+        storage_key: bytes,
         register: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
@@ -85,7 +85,7 @@ class PutOperation(Operation):
         size: int,
     ) -> None:
         Operation.__init__(
-            self, client, client_req, key, skey, register, owners, deadline_ms, flags, size
+            self, client, client_req, key, storage_key, register, owners, deadline_ms, flags, size
         )
         # Builds the value when its dot is assigned: a CRDT update, or a last-write-wins put.
         self.update: dvv.ValueBuilder | None = None

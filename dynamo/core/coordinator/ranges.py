@@ -137,7 +137,7 @@ class Ranges:
     def _ask(self, op: RangeOperation, name: str) -> None:
         op.waiting[name] = ""
         if name == self._me:
-            self._count(op, name, self._page(op.skey, op.request.span))
+            self._count(op, name, self._page(op.storage_key, op.request.span))
             return
         round_trip_ms = self._routing.detector.round_trip_ms([name])
         op.retry_at_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)

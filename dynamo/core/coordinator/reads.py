@@ -164,18 +164,20 @@ class Reads:
     def start(self, client: Client, request: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
-        skey = ring.storage_key(key, self._table.partitions)
-        partition = partition_of_storage_key(skey)
+        storage_key = ring.storage_key(key, self._table.partitions)
+        partition = partition_of_storage_key(storage_key)
         register = self._table.registers[partition]
         if not register.ver:
             raise self._routing.unknown_ownership()
         if flags & DIRECT:
-            if not forwarded and self._serving.serve_direct_read(client, request, skey):
+            if not forwarded and self._serving.serve_direct_read(client, request, storage_key):
                 return
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
         owners = self._table.owners(partition)
-        op = GetOperation(client, request.req, key, skey, register, owners, deadline_ms, flags, 0)
+        op = GetOperation(
+            client, request.req, key, storage_key, register, owners, deadline_ms, flags, 0
+        )
         op.reads = self
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
@@ -190,7 +192,7 @@ class Reads:
             self._forwarding.forward(
                 client,
                 request,
-                skey,
+                storage_key,
                 deadline_ms,
                 register,
                 lambda attempt: self._coordinate_as_fallback(op),
@@ -206,10 +208,10 @@ class Reads:
 
     def _coordinate(self, op: GetOperation) -> None:
         if self._me in op.owners:
-            record = self._replica.record(op.skey)
+            record = self._replica.record(op.storage_key)
             op.local, op.checksum = record[CHECKSUM_BYTES:], record[:CHECKSUM_BYTES]
             op.responses[self._me] = op.local
-            if self._replica.counts_toward_r(op.partition, op.skey, op.local):
+            if self._replica.counts_toward_r(op.partition, op.storage_key, op.local):
                 op.acked.append(self._me)
         else:
             self._read_local_hint(op)
@@ -229,8 +231,8 @@ class Reads:
     def _read_local_hint(self, op: GetOperation) -> None:
         """On a node that does not serve reads for the key, only a hint counts (R4)."""
         op.is_owner = False
-        op.local = self._copy.obj(op.skey, is_owner=False)
-        op.checksum = encode_record(op.skey, op.local)[:CHECKSUM_BYTES] if op.local else b""
+        op.local = self._copy.obj(op.storage_key, is_owner=False)
+        op.checksum = encode_record(op.storage_key, op.local)[:CHECKSUM_BYTES] if op.local else b""
         if op.local:
             op.responses[self._me] = op.local
             if op.flags & SLOPPY:
@@ -391,8 +393,8 @@ class Reads:
         me, replica, table = self._me, self._replica, self._table
         if me in op.acked or not op.is_owner or op.register is not table.registers[op.partition]:
             return False
-        obj = replica.obj(op.skey)
-        if not replica.counts_toward_r(op.partition, op.skey, obj):
+        obj = replica.obj(op.storage_key)
+        if not replica.counts_toward_r(op.partition, op.storage_key, obj):
             return False
         op.responses[me] = obj  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
@@ -499,7 +501,7 @@ class Reads:
         for name in differing:
             clock = dvv.merge(clock, dvv.decode(op.responses[name]))
         if op.is_owner:
-            op.local = self._replica.merge(op.partition, op.skey, dvv.encode(clock))
+            op.local = self._replica.merge(op.partition, op.storage_key, dvv.encode(clock))
             op.responses[self._me] = op.local
             clock = dvv.decode(op.local)
             self._stats["read_repairs_own"] += 1
@@ -569,7 +571,7 @@ class Reads:
             # their replacements must be included, or the key would appear to be missing (I6).
             self._stats["gets_overtaken"] += 1
             op.step = self._turn.step
-            current = self._copy.obj(op.skey, op.is_owner)
+            current = self._copy.obj(op.storage_key, op.is_owner)
             op.result = dvv.merge(op.result, dvv.decode(current))
         visible = self._visibility.visible_values(op.result, op.last_write_wins)
         values = response_values(visible)

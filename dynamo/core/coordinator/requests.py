@@ -65,8 +65,8 @@ class Operation:
         "req",
         "retry_at_ms",
         "size",
-        "skey",
         "step",
+        "storage_key",
         "waiting",
     )
 
@@ -75,7 +75,7 @@ class Operation:
         client: Client,
         client_req: int,
         key: bytes,
-        skey: bytes,
+        storage_key: bytes,
         register: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
@@ -85,8 +85,8 @@ class Operation:
         self.client = client
         self.client_req = client_req
         self.key = key
-        self.skey = skey
-        self.partition = partition_of_storage_key(skey)
+        self.storage_key = storage_key
+        self.partition = partition_of_storage_key(storage_key)
         self.register = register  # the ownership record of all its requests (F1)
         self.owners = owners
         self.refusals = 0

@@ -32,7 +32,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, OBJECTS
-from dynamo.core.base.storage_keys import skey_key
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Table
@@ -140,8 +140,8 @@ class Scanning:
         upto = b""
         # Grouped by key, so that a page never ends between a key's object row and its hint row.
         rows = self._rows(start + b"\0" if start else low, high, limit)
-        for skey, group in groupby(rows, key=_storage_key):
-            key = skey_key(skey)
+        for storage_key, group in groupby(rows, key=_storage_key):
+            key = full_key_of(storage_key)
             for _, space, record in group:
                 examined += 1
                 size += len(record)
@@ -149,13 +149,13 @@ class Scanning:
                 if (
                     not named
                     and groups.matches(key, request.match)
-                    and self.has_live_value(skey, space, record)
+                    and self.has_live_value(storage_key, space, record)
                 ):
                     keys.append(key)
                     key_bytes += len(key)
             limit -= 1
             if limit <= 0 or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
-                upto = skey
+                upto = storage_key
                 break
         return (
             examined,
@@ -167,19 +167,19 @@ class Scanning:
         """Lazily yield object rows and hint rows in key order."""
 
         def tagged(space: int) -> Iterator[Row]:
-            for skey, record in self._store.scan(space, start, end, limit):
-                yield skey, space, record
+            for storage_key, record in self._store.scan(space, start, end, limit):
+                yield storage_key, space, record
 
         return merge(tagged(OBJECTS), tagged(HINTS))
 
-    def has_live_value(self, skey: bytes, space: int, record: bytes) -> bool:
+    def has_live_value(self, storage_key: bytes, space: int, record: bytes) -> bool:
         """Whether a reader of this row alone would see a value."""
         if space == HINTS:
-            obj = self._hints.peek(skey)
-        elif intact(skey, record):
+            obj = self._hints.peek(storage_key)
+        elif intact(storage_key, record):
             obj = record[CHECKSUM_BYTES:]
         else:
-            obj = self._replica.obj(skey)  # quarantines the record
+            obj = self._replica.obj(storage_key)  # quarantines the record
         return bool(obj) and bool(self._visibility.live_values(dvv.decode(obj)))
 
     def _stamp(self, partition: int) -> int:

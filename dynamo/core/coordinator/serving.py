@@ -63,8 +63,8 @@ class Serving:
     def on_replicate(self, sender: str, message: m.Replicate, sent_at_ms: int) -> None:
         """Store an object from another node, as a replica or as a hint."""
         req, hint_target, superseded, obj = message.req, message.home, message.dead, message.obj
-        skey = ring.storage_key(message.key, self._table.partitions)
-        partition = partition_of_storage_key(skey)
+        storage_key = ring.storage_key(message.key, self._table.partitions)
+        partition = partition_of_storage_key(storage_key)
         # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or hint_target)
         if counts and self._routing.reject_if_stale(
@@ -85,7 +85,7 @@ class Serving:
             status = HINT_REFUSED if not message.needed else NO_SPACE
         elif hint_target:
             if self.copy.hints.add(
-                skey, hint_target, obj, bool(message.needed), self._turn.wall_ms, superseded
+                storage_key, hint_target, obj, bool(message.needed), self._turn.wall_ms, superseded
             ):
                 for put_id in superseded:
                     self._replica.ids.remember(put_id, partition)
@@ -100,7 +100,7 @@ class Serving:
             return
         else:
             replica = self._replica
-            result, seen = replica.accept(partition, skey, obj, superseded, message.actor)
+            result, seen = replica.accept(partition, storage_key, obj, superseded, message.actor)
         if message.durable and status == STORED:
             self._turn.sync = True
         if req:
@@ -109,13 +109,13 @@ class Serving:
 
     def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
         """Return the local object and whether it counts toward R."""
-        skey = ring.storage_key(message.key, self._table.partitions)
-        partition = partition_of_storage_key(skey)
+        storage_key = ring.storage_key(message.key, self._table.partitions)
+        partition = partition_of_storage_key(storage_key)
         if self._routing.reject_if_stale(
             sender, message.req, partition, message.ver, message.phase
         ):
             return
-        record, counts = self.copy.for_reader(partition, skey)
+        record, counts = self.copy.for_reader(partition, storage_key)
         if record[:CHECKSUM_BYTES] == message.check:
             response = m.Fetched(message.req, SAME, int(counts), b"")
         else:
@@ -124,31 +124,31 @@ class Serving:
 
     def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
         """Report whether a put id was applied here, and return the row."""
-        skey = ring.storage_key(message.key, self._table.partitions)
-        partition = partition_of_storage_key(skey)
+        storage_key = ring.storage_key(message.key, self._table.partitions)
+        partition = partition_of_storage_key(storage_key)
         if self._routing.reject_if_stale(
             sender, message.req, partition, message.ver, message.phase
         ):
             return
-        obj = self.copy.obj(skey, self._me in self._table.writers(partition))
+        obj = self.copy.obj(storage_key, self._me in self._table.writers(partition))
         known = message.put_id in self._replica.superseded_ids or message.put_id in dvv.ids_of(
             dvv.decode(obj)
         )
         self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
 
-    def serve_direct_read(self, client: Client, request: m.Get, skey: bytes) -> bool:
+    def serve_direct_read(self, client: Client, request: m.Get, storage_key: bytes) -> bool:
         """Serve a direct read from the local replica. Returns False if it cannot count.
 
         The client queries the other replicas itself. No merge is needed if their checksums and
         epochs match.
         """
-        partition = partition_of_storage_key(skey)
+        partition = partition_of_storage_key(storage_key)
         register, replica = self._table.registers[partition], self._replica
         readers = register.readers
         if self._me not in readers or request.pr:
             return False
-        record = replica.record(skey)
-        if not replica.counts_toward_r(partition, skey, record):
+        record = replica.record(storage_key)
+        if not replica.counts_toward_r(partition, storage_key, record):
             return False
         needed = resolve_level(request.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed

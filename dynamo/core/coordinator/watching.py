@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.storage_keys import skey_key
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Table
@@ -55,7 +55,7 @@ class Watching:
         """Send the notifications for this step. Called only while something is watched."""
         waiters, written, now_ms = self.waiters, self._replica.written, self._turn.now_ms
         if written:
-            waiters.written([skey_key(skey) for skey in written])
+            waiters.written([full_key_of(storage_key) for storage_key in written])
             written.clear()
         if self._table_changes != self._table.changes and now_ms >= self._review_ms:
             self._table_changes, self._review_ms = self._table.changes, now_ms + TICK_MS

@@ -124,12 +124,12 @@ class Writes:
     def start(self, client: Client, request: m.Put, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a PUT, forward it to a replica or reject it."""
         key = request.key
-        skey = ring.storage_key(key, self._table.partitions)
-        register = self._table.registers[partition_of_storage_key(skey)]
+        storage_key = ring.storage_key(key, self._table.partitions)
+        register = self._table.registers[partition_of_storage_key(storage_key)]
         if not register.ver:
             raise self._routing.unknown_ownership()
         checked = self._as_retry_if_late(request, deadline_ms)
-        op = self._create_operation(client, checked, deadline_ms, skey, register)
+        op = self._create_operation(client, checked, deadline_ms, storage_key, register)
         if (
             op.at_most_once
             and checked.attempt
@@ -151,7 +151,7 @@ class Writes:
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.mark_incomplete(op.partition)
             fallback = partial(self._coordinate_as_fallback, op)
-            self._forwarding.forward(client, checked, skey, deadline_ms, register, fallback)
+            self._forwarding.forward(client, checked, storage_key, deadline_ms, register, fallback)
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -179,7 +179,9 @@ class Writes:
             return True
         if op.value[dvv.PUT_ID] in replica.superseded_ids or self._copy.has_put(op):
             return False
-        if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
+        if op.value[dvv.PUT_ID] in dvv.ids_of(
+            dvv.decode(self._copy.obj(op.storage_key, is_owner=False))
+        ):
             return True  # it was the fallback for the first attempt, and is now a replica
         return not replica.ids.is_complete_since(op.partition, earliest_ms)
 
@@ -188,7 +190,7 @@ class Writes:
         client: Client,
         request: m.Put,
         deadline_ms: int,
-        skey: bytes,
+        storage_key: bytes,
         register: Ownership,
     ) -> PutOperation:
         key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
@@ -216,7 +218,7 @@ class Writes:
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
         op = PutOperation(
-            client, request.req, key, skey, register, (), deadline_ms, flags, len(payload)
+            client, request.req, key, storage_key, register, (), deadline_ms, flags, len(payload)
         )
         op.stage = self
         op.mode = mode
@@ -399,12 +401,12 @@ class Writes:
 
     def _store_locally(self, op: PutOperation) -> None:
         if op.is_owner:
-            record = self._replica.record(op.skey)
+            record = self._replica.record(op.storage_key)
             stored = record[CHECKSUM_BYTES:]
         else:
             self._check_is_sloppy(op)
             record = b""
-            stored = self._copy.obj(op.skey, is_owner=False)
+            stored = self._copy.obj(op.storage_key, is_owner=False)
         clock = dvv.decode(stored) if stored else []
         if len(op.context) > len(clock) and not self._prune_context(op, clock):
             return

@@ -38,7 +38,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -60,7 +60,7 @@ class Delivery(NamedTuple):
     """A hint in flight."""
 
     hint_target: str
-    skey: bytes
+    storage_key: bytes
     obj: bytes
     due_ms: int  # when the delivery times out
 
@@ -105,13 +105,13 @@ class HintDelivery:
             if self._targets(partition) is None:
                 del hints.to_reroute[partition]  # no target exists until the ring changes
                 continue
-            for skey, record in hints.page(at or low, high, rows_left, bytes_left):
+            for storage_key, record in hints.page(at or low, high, rows_left, bytes_left):
                 rows_left -= 1
                 bytes_left -= len(record)
-                hints.to_reroute[partition] = skey + b"\0"
-                row = hints.read(skey, record)
+                hints.to_reroute[partition] = storage_key + b"\0"
+                row = hints.read(storage_key, record)
                 if row is not None:
-                    self._reroute_hint(partition, skey, row)
+                    self._reroute_hint(partition, storage_key, row)
             if rows_left <= 0 or bytes_left <= 0:
                 return
             del hints.to_reroute[partition]
@@ -121,7 +121,7 @@ class HintDelivery:
         replicas = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
         return [name for name in replicas if name != self._cluster.name] if replicas else None
 
-    def _reroute_hint(self, partition: int, skey: bytes, row: HintRow) -> None:
+    def _reroute_hint(self, partition: int, storage_key: bytes, row: HintRow) -> None:
         former = [
             hint_target
             for hint_target in row.hint_targets
@@ -135,20 +135,22 @@ class HintDelivery:
         for hint_target in self._targets(partition) or ():
             hint_targets = with_hint_target(hint_targets, hint_target)
         if row.obj and self._cluster.name in self._table.writers(partition):
-            self._replica.merge(partition, skey, row.obj, row.superseded)
-        self._hints.set_targets(skey, row, hint_targets)
+            self._replica.merge(partition, storage_key, row.obj, row.superseded)
+        self._hints.set_targets(storage_key, row, hint_targets)
         self.stats["hints_rerouted"] += len(former)
 
     def _convert_to_rows(self) -> None:
         """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
-        for skey, record in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
-            row = hints.read(skey, record)
+        for storage_key, record in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
+            row = hints.read(storage_key, record)
             if row is None:
                 continue
             if row.obj:
-                self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.superseded)
-            hints.set_targets(skey, row, [])
+                self._replica.merge(
+                    partition_of_storage_key(storage_key), storage_key, row.obj, row.superseded
+                )
+            hints.set_targets(storage_key, row, [])
             self.stats["hints_rerouted"] += len(row.hint_targets)
 
     # --- delivery -----------------------------------------------------------------------------
@@ -176,17 +178,19 @@ class HintDelivery:
 
     def _send(self, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int) -> None:
         in_flight = {
-            skey: len(obj) for to, skey, obj, _ in self._in_flight.values() if to == hint_target
+            storage_key: len(obj)
+            for to, storage_key, obj, _ in self._in_flight.values()
+            if to == hint_target
         }
         room, size = window - len(in_flight), sum(in_flight.values())
         if size >= self._config.hint_batch_bytes:
             return  # resumes after a response or a timeout
-        for skey in list(islice(pending, self._config.hint_batch * 2)) if room > 0 else ():
-            if skey in in_flight or self._hints.is_former_replica(
-                hint_target, partition_of_storage_key(skey)
+        for storage_key in list(islice(pending, self._config.hint_batch * 2)) if room > 0 else ():
+            if storage_key in in_flight or self._hints.is_former_replica(
+                hint_target, partition_of_storage_key(storage_key)
             ):
                 continue
-            sent = self._deliver(hint_target, skey, now_ms)
+            sent = self._deliver(hint_target, storage_key, now_ms)
             if not sent:
                 # Nothing was sent, so no response will trigger the next delivery.
                 self._hints.has_work = self._replica.turn.awake = True
@@ -196,36 +200,36 @@ class HintDelivery:
             if room <= 0 or size >= self._config.hint_batch_bytes:
                 return
 
-    def _deliver(self, hint_target: str, skey: bytes, now_ms: int) -> int:
-        row = self._hints.row(skey)
+    def _deliver(self, hint_target: str, storage_key: bytes, now_ms: int) -> int:
+        row = self._hints.row(storage_key)
         if row is None:  # just found to be corrupt
             return 0
         obj, superseded = row.obj, row.superseded
         if not obj:
             # If the local row was lost and restored, it may no longer supersede these puts.
-            obj = self._replica.obj(skey)
+            obj = self._replica.obj(storage_key)
             superseded = tuple(
                 put_id for put_id in superseded if put_id in self._replica.superseded_ids
             )
         if not obj:
             # The local row that the hint refers to was quarantined as corrupt. The target would
             # acknowledge an empty object, and the hint would be deleted without any repair.
-            self._hints.abandon(skey)
+            self._hints.abandon(storage_key)
             return 0
         self._seq += 1
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
-        register = self._table.registers[partition_of_storage_key(skey)]
-        self._in_flight[req] = Delivery(hint_target, skey, obj, now_ms + wait_ms)
-        self._hints.unchanged.add((hint_target, skey))
+        register = self._table.registers[partition_of_storage_key(storage_key)]
+        self._in_flight[req] = Delivery(hint_target, storage_key, obj, now_ms + wait_ms)
+        self._hints.unchanged.add((hint_target, storage_key))
         self._outbox.append(
             (
                 hint_target,
                 m.Replicate(
                     req,
                     wait_ms,
-                    skey_key(skey),
+                    full_key_of(storage_key),
                     register.ver,
                     register.phase,
                     "",
@@ -241,21 +245,21 @@ class HintDelivery:
 
     def _end(self, req: int) -> bool:
         """End a delivery, and return whether its hint has not been written since it was sent."""
-        hint_target, skey, _, _ = self._in_flight.pop(req)
-        unchanged = (hint_target, skey) in self._hints.unchanged
-        self._hints.unchanged.discard((hint_target, skey))
+        hint_target, storage_key, _, _ = self._in_flight.pop(req)
+        unchanged = (hint_target, storage_key) in self._hints.unchanged
+        self._hints.unchanged.discard((hint_target, storage_key))
         return unchanged
 
     def _expire_deliveries(self, now_ms: int) -> None:
         # Deliveries expire in sending order, so those behind a large one wait slightly longer.
         while self._in_flight:
-            req, (hint_target, skey, _, due_ms) = next(iter(self._in_flight.items()))
+            req, (hint_target, storage_key, _, due_ms) = next(iter(self._in_flight.items()))
             if due_ms > now_ms:
                 return
             self._end(req)
             pending = self._hints.pending.get(hint_target, {})
-            if skey in pending:  # move it to the back, since it may never succeed
-                pending[skey] = pending.pop(skey)
+            if storage_key in pending:  # move it to the back, since it may never succeed
+                pending[storage_key] = pending.pop(storage_key)
             self._hints.has_work = self._replica.turn.awake = True
             self.stats["hints_unanswered"] += 1
 
@@ -272,12 +276,12 @@ class HintDelivery:
             return
         unchanged = self._end(message.req)
         hints.has_work = self._replica.turn.awake = True
-        hint_target, skey, obj, _ = sent
-        row = hints.row(skey)
+        hint_target, storage_key, obj, _ = sent
+        row = hints.row(storage_key)
         if row is None or hint_target not in row.hint_targets:
             return
-        if unchanged or obj == (row.obj or self._replica.obj(skey)):  # H1
-            hints.mark_delivered(hint_target, skey, row)
+        if unchanged or obj == (row.obj or self._replica.obj(storage_key)):  # H1
+            hints.mark_delivered(hint_target, storage_key, row)
         else:
             self.stats["hints_outgrown"] += 1
 

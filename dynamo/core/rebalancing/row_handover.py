@@ -43,7 +43,7 @@ from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -294,11 +294,11 @@ class RowHandover:
             walk.due_ms = self._free_ms
             walk.why = "limited by transfer_bytes_per_s"
             return
-        for skey in walk.todo:
-            obj = self._replica.obj(skey)
+        for storage_key in walk.todo:
+            obj = self._replica.obj(storage_key)
             if size and size + len(obj) > PAGE_BYTES:
                 break
-            objs.append([skey, obj])
+            objs.append([storage_key, obj])
             size += len(obj)
         page: list[list[bytes]] = []
         walk.page = None
@@ -329,16 +329,16 @@ class RowHandover:
         end = ring.partition_range(partition)[1]
         page: list[list[bytes]] = []
         size, upto = 0, end
-        for skey, record in self._store.scan(OBJECTS, walk.at, end):
+        for storage_key, record in self._store.scan(OBJECTS, walk.at, end):
             if len(page) >= self._config.exchange_rows or size >= PAGE_BYTES:
-                upto = skey
+                upto = storage_key
                 break
-            if not intact(skey, record):
-                self._replica.record(skey)  # quarantines it, which restarts the walk
+            if not intact(storage_key, record):
+                self._replica.record(storage_key)  # quarantines it, which restarts the walk
                 break
-            page.append([skey, record[:CHECKSUM_BYTES]])
+            page.append([storage_key, record[:CHECKSUM_BYTES]])
             size += len(record)
-        walk.page = (upto, dict.fromkeys(skey for skey, _ in page))
+        walk.page = (upto, dict.fromkeys(storage_key for storage_key, _ in page))
         return page
 
     # --- responses
@@ -351,7 +351,9 @@ class RowHandover:
             return
         orphan = self._partitions[self._sent[req][0]]
         keys = walk.page[1] if walk.page is not None else {}
-        if not all(type(skey) is bytes and skey in keys for skey in message.want):
+        if not all(
+            type(storage_key) is bytes and storage_key in keys for storage_key in message.want
+        ):
             raise Malformed("OFFERED requests a key that was not offered")
         del self._sent[req]
         walk.req = 0
@@ -415,12 +417,12 @@ class RowHandover:
         if objs and not self._store.has_free_space():
             self._outbox.append((sender, m.Offered(req, 0, [])))
             return
-        for skey, obj in objs:
-            self._replica.merge(partition, skey, obj)
+        for storage_key, obj in objs:
+            self._replica.merge(partition, storage_key, obj)
         want = [
-            skey
-            for skey, check in message.rows
-            if self._replica.record(skey)[:CHECKSUM_BYTES] != check
+            storage_key
+            for storage_key, check in message.rows
+            if self._replica.record(storage_key)[:CHECKSUM_BYTES] != check
         ]
         self.stats["orphans_taken"] += len(objs)
         self._cluster.turn.sync = True
@@ -433,11 +435,12 @@ class RowHandover:
         for pair in pairs:
             if not isinstance(pair, list) or list(map(type, pair)) != [bytes, bytes] or not pair[1]:
                 raise Malformed("OFFER holds pairs of a storage key and a check or an object")
-            skey = pair[0]
+            storage_key = pair[0]
             if (
-                len(skey) < 5
-                or partition_of_storage_key(skey) != partition
-                or skey != ring.storage_key(skey_key(skey), self._config.partitions)
+                len(storage_key) < 5
+                or partition_of_storage_key(storage_key) != partition
+                or storage_key
+                != ring.storage_key(full_key_of(storage_key), self._config.partitions)
             ):
                 raise Malformed("OFFER with a misplaced key")
 

@@ -77,8 +77,8 @@ class ExpiryIndex:
         self._began_ms = 0
         self.partitions: dict[int, PartitionIndex] = {}
         self.incomplete: dict[int, None] = {}  # partitions that may lack entries until rescanned
-        for skey, entry in store.scan(EXPIRY):
-            self._count(skey, self._read(entry))
+        for storage_key, entry in store.scan(EXPIRY):
+            self._count(storage_key, self._read(entry))
 
     def begin(self, now_ms: int) -> None:
         """Record the start time of this run."""
@@ -88,36 +88,38 @@ class ExpiryIndex:
         boot, *rest = _ENTRY.unpack(entry)
         return ExpiryEntry(*rest) if boot == self._boot else ExpiryEntry(self._began_ms, *rest[1:])
 
-    def _count(self, skey: bytes, entry: ExpiryEntry) -> None:
-        partition = self.partitions.setdefault(partition_of_storage_key(skey), PartitionIndex())
+    def _count(self, storage_key: bytes, entry: ExpiryEntry) -> None:
+        partition = self.partitions.setdefault(
+            partition_of_storage_key(storage_key), PartitionIndex()
+        )
         partition.rows += 1
         partition.include(entry)
 
     # --- updates on each row change
 
-    def update(self, skey: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
+    def update(self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
         """Update the index for a row that now holds `clock`."""
         times = dvv.expiry_times(clock, superseded)
         if times is None:
             if self.partitions:
-                self.drop(skey)
+                self.drop(storage_key)
             return
-        known = self.partitions and self._store.get(EXPIRY, skey)
+        known = self.partitions and self._store.get(EXPIRY, storage_key)
         # A client may request any TTL, so cap the times to fit into `_ENTRY`.
         entry = ExpiryEntry(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
-        self._store.put(EXPIRY, skey, _ENTRY.pack(self._boot, *entry))
+        self._store.put(EXPIRY, storage_key, _ENTRY.pack(self._boot, *entry))
         if known:
-            self.partitions[partition_of_storage_key(skey)].include(entry)
+            self.partitions[partition_of_storage_key(storage_key)].include(entry)
         else:
-            self._count(skey, entry)
+            self._count(storage_key, entry)
 
-    def drop(self, skey: bytes) -> None:
+    def drop(self, storage_key: bytes) -> None:
         """Remove the entry of a row that was purged or has a permanent value again."""
-        number = partition_of_storage_key(skey)
+        number = partition_of_storage_key(storage_key)
         partition = self.partitions.get(number)
-        if partition is None or self._store.get(EXPIRY, skey) is None:
+        if partition is None or self._store.get(EXPIRY, storage_key) is None:
             return
-        self._store.delete(EXPIRY, skey)
+        self._store.delete(EXPIRY, storage_key)
         partition.rows -= 1
         if not partition.rows:
             del self.partitions[number]
@@ -138,16 +140,16 @@ class ExpiryIndex:
         """Recount partitions that lost entries and mark them for rebuilding."""
         for partition in partition_ids:
             self.partitions.pop(partition, None)
-            for skey, entry in self._store.scan(EXPIRY, *ring.partition_range(partition)):
-                self._count(skey, self._read(entry))
+            for storage_key, entry in self._store.scan(EXPIRY, *ring.partition_range(partition)):
+                self._count(storage_key, self._read(entry))
             self.incomplete[partition] = None
         self._store.delete(META, INDEX_COMPLETE)
 
     def rebuild(self, rows: Iterable[tuple[bytes, bytes]], superseded: Any, now_ms: int) -> None:
         """Write any missing entries for these rows."""
-        for skey, record in rows:
-            if self._store.get(EXPIRY, skey) is None and intact(skey, record):
-                self.update(skey, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
+        for storage_key, record in rows:
+            if self._store.get(EXPIRY, storage_key) is None and intact(storage_key, record):
+                self.update(storage_key, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
 
     def finish(self, unread: Collection[int]) -> None:
         """Finish rebuilding, except for partitions that have not been read yet."""
@@ -160,15 +162,15 @@ class ExpiryIndex:
 
     # --- queries
 
-    def entry(self, skey: bytes) -> ExpiryEntry | None:
+    def entry(self, storage_key: bytes) -> ExpiryEntry | None:
         """A row's entry, or None if it is neither deleted nor expiring."""
-        entry = self._store.get(EXPIRY, skey)
+        entry = self._store.get(EXPIRY, storage_key)
         return None if entry is None else self._read(entry)
 
     def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, ExpiryEntry]]:
         """Up to `limit` entries in storage key order."""
         entries = self._store.scan(EXPIRY, start, end, limit)
-        return [(skey, self._read(entry)) for skey, entry in entries]
+        return [(storage_key, self._read(entry)) for storage_key, entry in entries]
 
     def rows(self) -> int:
         return sum(partition.rows for partition in self.partitions.values())
@@ -180,8 +182,8 @@ class ExpiryIndex:
     def check(self) -> None:
         """Verify the entry counts. Reads every entry."""
         rows: dict[int, int] = {}
-        for skey, _ in self._store.scan(EXPIRY):
-            number = partition_of_storage_key(skey)
+        for storage_key, _ in self._store.scan(EXPIRY):
+            number = partition_of_storage_key(storage_key)
             rows[number] = rows.get(number, 0) + 1
         assert rows == {number: partition.rows for number, partition in self.partitions.items()}, (
             "M2: lines"

@@ -14,10 +14,10 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, encode_record, intact
 
 
-def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
+def clock_of(storage_key: bytes, record: bytes) -> dvv.Clock:
     """A record's clock, or an empty one if the record is corrupt."""
     body = record[CHECKSUM_BYTES:]
-    if not intact(skey, record):
+    if not intact(storage_key, record):
         return []
     try:
         return dvv.decode(body)
@@ -29,13 +29,13 @@ def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
         return []
 
 
-def quarantine_row(store: Store, skey: bytes, record: bytes) -> bool:
+def quarantine_row(store: Store, storage_key: bytes, record: bytes) -> bool:
     """Merge a row into the ASIDE space and return whether its key is new there."""
-    stored = store.get(ASIDE, skey)
+    stored = store.get(ASIDE, storage_key)
     if stored is not None:
-        merged = dvv.merge(clock_of(skey, stored), clock_of(skey, record))
-        record = encode_record(skey, dvv.encode(merged))
-    store.put(ASIDE, skey, record)
+        merged = dvv.merge(clock_of(storage_key, stored), clock_of(storage_key, record))
+        record = encode_record(storage_key, dvv.encode(merged))
+    store.put(ASIDE, storage_key, record)
     return stored is None
 
 

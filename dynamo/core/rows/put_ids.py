@@ -12,7 +12,7 @@ from itertools import islice
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
+from dynamo.core.base.storage_keys import partition_of_storage_key, partition_prefix_of
 from dynamo.core.values import dvv
 
 PUT_ID_BYTES = 16
@@ -75,7 +75,9 @@ class PutIds:
         still_stored = self._store.scan(
             META, STILL_STORED_PREFIX, STILL_STORED_PREFIX + b"\xff" * 17
         )
-        self._still_stored = {key[len(STILL_STORED_PREFIX) :]: skey for key, skey in still_stored}
+        self._still_stored = {
+            key[len(STILL_STORED_PREFIX) :]: storage_key for key, storage_key in still_stored
+        }
 
     def _index(self, put_id: bytes, partition: int, due_ms: int) -> None:
         self.superseded_ids[put_id] = due_ms << PARTITION_BITS | partition
@@ -87,8 +89,8 @@ class PutIds:
         if self._by_partition is not None:
             self._by_partition.setdefault(partition, []).append(put_id)
 
-    def _has_row(self, skey: bytes) -> bool:
-        return any(self._store.get(space, skey) is not None for space in (OBJECTS, HINTS))
+    def _has_row(self, storage_key: bytes) -> bool:
+        return any(self._store.get(space, storage_key) is not None for space in (OBJECTS, HINTS))
 
     def begin_step(self, now_ms: int) -> None:
         self._now = now_ms
@@ -118,8 +120,8 @@ class PutIds:
         """Keep the id of a superseded put, durably, for twice the longest deadline."""
         self.remember_all((put_id,), partition, b"")
 
-    def remember_all(self, put_ids: Iterable[bytes], partition: int, skey: bytes) -> None:
-        """Remember the put ids that one row superseded. `skey` identifies it if it is local.
+    def remember_all(self, put_ids: Iterable[bytes], partition: int, storage_key: bytes) -> None:
+        """Remember the put ids that one row superseded. `storage_key` identifies it if it is local.
 
         The ids are valid only while that row exists. If it is lost before it replicates, the value
         it replaced is the latest again and must be kept.
@@ -128,7 +130,7 @@ class PutIds:
         for put_id in put_ids:
             if put_id not in superseded:
                 self._index(put_id, partition, self._now + self._memory_ms)
-                self._store.put(IDS, put_id, partition.to_bytes(2, "big") + skey)
+                self._store.put(IDS, put_id, partition.to_bytes(2, "big") + storage_key)
                 if len(superseded) > self._config.ids_max:
                     self.expire_due_ms = 0
 
@@ -160,20 +162,22 @@ class PutIds:
             self.stats["ids_revived"] += 1
             self._store.delete(IDS, put_id)
 
-    def forget_for_row(self, skey: bytes) -> None:
+    def forget_for_row(self, storage_key: bytes) -> None:
         """Forget the put ids that a lost row superseded."""
-        for put_id in [put_id for put_id, value in self._store.scan(IDS) if value[2:] == skey]:
+        for put_id in [
+            put_id for put_id, value in self._store.scan(IDS) if value[2:] == storage_key
+        ]:
             self.revive(put_id)
-        self._forget_without_row([partition_of_storage_key(skey)])
+        self._forget_without_row([partition_of_storage_key(storage_key)])
 
     def forget_for_range(
         self, start: bytes, end: bytes | None, partition_ids: Collection[int]
     ) -> None:
         """Forget the put ids superseded by lost rows in a key range within `partition_ids`."""
         for put_id, value in list(self._store.scan(IDS)):
-            skey = value[2:]
-            inside = start <= skey and (end is None or skey < end)
-            if skey and inside and not self._has_row(skey):
+            storage_key = value[2:]
+            inside = start <= storage_key and (end is None or storage_key < end)
+            if storage_key and inside and not self._has_row(storage_key):
                 self.revive(put_id)
         self._forget_without_row(partition_ids)
 
@@ -193,12 +197,14 @@ class PutIds:
 
         for put_id in filter(is_lost, self.superseded_ids):
             self._without_row[put_id] = self.superseded_ids[put_id] & PARTITION_MASK
-        for put_id, skey in self._still_stored.items():
-            if is_lost(put_id) and self._has_row(skey):
+        for put_id, storage_key in self._still_stored.items():
+            if is_lost(put_id) and self._has_row(storage_key):
                 self._without_row.pop(put_id, None)
                 if put_id not in self.superseded_ids:
-                    self._index(put_id, partition_of_storage_key(skey), self._now + self._memory_ms)
-                self._store.put(IDS, put_id, skey_prefix(skey) + skey)
+                    self._index(
+                        put_id, partition_of_storage_key(storage_key), self._now + self._memory_ms
+                    )
+                self._store.put(IDS, put_id, partition_prefix_of(storage_key) + storage_key)
 
     def extend_retention(self) -> None:
         """Extend retention while a node is down, because it may return with a superseded put."""
@@ -253,15 +259,15 @@ class PutIds:
         if len(superseded) > self._config.ids_max:
             self.expire_due_ms = 0  # the excess consists of ids that rows still hold
 
-    def retain_while_stored(self, put_id: bytes, skey: bytes) -> None:
+    def retain_while_stored(self, put_id: bytes, storage_key: bytes) -> None:
         """Retain a superseded put id for as long as a row contains it, to keep it hidden."""
-        if self._still_stored.get(put_id) != skey:
-            self._still_stored[put_id] = skey
-            self._store.put(META, STILL_STORED_PREFIX + put_id, skey)
+        if self._still_stored.get(put_id) != storage_key:
+            self._still_stored[put_id] = storage_key
+            self._store.put(META, STILL_STORED_PREFIX + put_id, storage_key)
 
     def _is_still_stored(self, put_id: bytes) -> bool:
-        skey = self._still_stored[put_id]
-        if put_id in dvv.ids_of(dvv.decode(self._read_object(skey))):
+        storage_key = self._still_stored[put_id]
+        if put_id in dvv.ids_of(dvv.decode(self._read_object(storage_key))):
             return True
         del self._still_stored[put_id]
         self._store.delete(META, STILL_STORED_PREFIX + put_id)

@@ -118,7 +118,7 @@ class TreeRebuilder:
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
             self._trees.rebuild_slice(
-                partition, ((skey, tree_hash(record)) for skey, record in rows), at
+                partition, ((storage_key, tree_hash(record)) for storage_key, record in rows), at
             )
             is False
         ):

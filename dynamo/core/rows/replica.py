@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import INDEX_COMPLETE, ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
@@ -61,7 +61,9 @@ class Replica:
         self.trees = MerkleTrees()  # filled by `recount`
         # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
-            skey: None for skey, _ in store.scan(CORRUPT) if store.get(OBJECTS, skey) is None
+            storage_key: None
+            for storage_key, _ in store.scan(CORRUPT)
+            if store.get(OBJECTS, storage_key) is None
         }
 
     def _rebuild_expiry_index(self) -> None:
@@ -77,29 +79,32 @@ class Replica:
         self._now = now_ms
         self.ids.begin_step(now_ms)
 
-    def counts_toward_r(self, partition: int, skey: bytes, stored: bytes) -> bool:
+    def counts_toward_r(self, partition: int, storage_key: bytes, stored: bytes) -> bool:
         """Whether `stored` counts toward R. The absence of a quarantined row does not."""
         return self.identity.counts_toward_r(partition) and (
-            stored != b"" or skey not in self.missing
+            stored != b"" or storage_key not in self.missing
         )
 
     # --- rows ---------------------------------------------------------------------------------
 
-    def record(self, skey: bytes) -> bytes:
+    def record(self, storage_key: bytes) -> bytes:
         """The stored record, or b"". Corruption quarantines it and marks the partition unsynced."""
-        record: bytes | None = self._store.get(OBJECTS, skey)
+        record: bytes | None = self._store.get(OBJECTS, storage_key)
         if record is None:
             if self.has_lost_rows:
                 self.handle_lost_rows()
             return b""
-        if digest(record[CHECKSUM_BYTES:], seed(skey))[:CHECKSUM_BYTES] == record[:CHECKSUM_BYTES]:
+        if (
+            digest(record[CHECKSUM_BYTES:], seed(storage_key))[:CHECKSUM_BYTES]
+            == record[:CHECKSUM_BYTES]
+        ):
             return record
-        self._isolate_corrupt(skey, record)
+        self._isolate_corrupt(storage_key, record)
         return b""
 
-    def obj(self, skey: bytes) -> bytes:
+    def obj(self, storage_key: bytes) -> bytes:
         """The stored object, b"" for none."""
-        return self.record(skey)[CHECKSUM_BYTES:]
+        return self.record(storage_key)[CHECKSUM_BYTES:]
 
     def rows(
         self, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
@@ -114,21 +119,21 @@ class Replica:
             size += len(pair[1])
             if size >= bytes_max:
                 break
-        for skey, record in rows:
-            if not intact(skey, record):
-                self._isolate_corrupt(skey, record)
+        for storage_key, record in rows:
+            if not intact(storage_key, record):
+                self._isolate_corrupt(storage_key, record)
                 return self.rows(start, end, limit, bytes_max)
         return rows
 
-    def _isolate_corrupt(self, skey: bytes, record: bytes) -> None:
+    def _isolate_corrupt(self, storage_key: bytes, record: bytes) -> None:
         # Corrupt is not absent: treating it as empty would start a new history below what the peers
         # know (riak_kv#679). The partition stops counting toward R until it has synced again.
-        partition = partition_of_storage_key(skey)
-        self._store.put(CORRUPT, skey, record)
-        self._store.delete(OBJECTS, skey)
-        self.expiry_index.drop(skey)
-        self.ids.forget_for_row(skey)
-        self.missing[skey] = None
+        partition = partition_of_storage_key(storage_key)
+        self._store.put(CORRUPT, storage_key, record)
+        self._store.delete(OBJECTS, storage_key)
+        self.expiry_index.drop(storage_key)
+        self.ids.forget_for_row(storage_key)
+        self.missing[storage_key] = None
         self.ids.mark_incomplete()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(partition, missing_rows=1)
@@ -141,44 +146,44 @@ class Replica:
         """Whether there is space for an object. A nearly full disk accepts only small ones."""
         return len(obj) <= SMALL_BYTES or self._store.has_free_space()
 
-    def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
-        checksum = digest(obj, seed(skey))[:CHECKSUM_BYTES]
-        self._store.put(OBJECTS, skey, checksum + obj)
-        if skey[4:5] == b"\0":
+    def _write(self, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
+        checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
+        self._store.put(OBJECTS, storage_key, checksum + obj)
+        if storage_key[4:5] == b"\0":
             groups.mark_in_use(self._store, self.turn)
         self.net_bytes += CHECKSUM_BYTES + len(obj) - len(old)
         if self.watched:
-            self.written.append(skey)
+            self.written.append(storage_key)
         if not self.trust.has_new_data:
             self.trust.has_new_data = self.identity.has_work = self.turn.awake = True
-        if self.missing and self.missing.pop(skey, self) is None:
-            self._store.delete(CORRUPT, skey)
+        if self.missing and self.missing.pop(storage_key, self) is None:
+            self._store.delete(CORRUPT, storage_key)
         if old:
-            self.trees.change(skey, tree_delta(old, checksum), 0)
+            self.trees.change(storage_key, tree_delta(old, checksum), 0)
         else:
-            self.trees.change(skey, tree_hash(checksum), 1)
+            self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
 
-    def purge(self, skey: bytes, record: bytes) -> None:
+    def purge(self, storage_key: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
-        prefix = self.identity.prefix(partition_of_storage_key(skey))
-        self.identity.retired_actors.add(skey, dvv.decode(record[CHECKSUM_BYTES:]), prefix)
-        self._remove(skey, record)
-        self._store.delete(CORRUPT, skey)
-        self.missing.pop(skey, None)
+        prefix = self.identity.prefix(partition_of_storage_key(storage_key))
+        self.identity.retired_actors.add(storage_key, dvv.decode(record[CHECKSUM_BYTES:]), prefix)
+        self._remove(storage_key, record)
+        self._store.delete(CORRUPT, storage_key)
+        self.missing.pop(storage_key, None)
 
-    def _remove(self, skey: bytes, record: bytes) -> None:
-        self._store.delete(OBJECTS, skey)
+    def _remove(self, storage_key: bytes, record: bytes) -> None:
+        self._store.delete(OBJECTS, storage_key)
         self.net_bytes -= len(record)
-        self.trees.change(skey, tree_hash(record), -1)
-        self.expiry_index.drop(skey)
+        self.trees.change(storage_key, tree_hash(record), -1)
+        self.expiry_index.drop(storage_key)
 
     def set_aside(self, partition: int) -> int:
         """Move a partition's rows aside for review, schedule a resync and return their number."""
         rows = 0
-        for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
-            quarantine_row(self._store, skey, record)
-            self._remove(skey, record)
+        for storage_key, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
+            quarantine_row(self._store, storage_key, record)
+            self._remove(storage_key, record)
             rows += 1
         self.trees.drop(partition)
         self.ids.mark_incomplete(partition)
@@ -200,8 +205,10 @@ class Replica:
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(CORRUPT, start, end)
         self.expiry_index.drop_partition(partition)
-        for skey in [skey for skey in self.missing if start <= skey < end]:
-            del self.missing[skey]
+        for storage_key in [
+            storage_key for storage_key in self.missing if start <= storage_key < end
+        ]:
+            del self.missing[storage_key]
         self.trees.drop(partition)
         self.identity.forget(partition)
 
@@ -269,7 +276,7 @@ class Replica:
     def put(
         self,
         partition: int,
-        skey: bytes,
+        storage_key: bytes,
         old: bytes,
         clock: dvv.Clock,
         context: dvv.Context,
@@ -286,17 +293,17 @@ class Replica:
                 new.append((actor, n, [value]) if known == actor else (known, count, []))
                 for lost in values:
                     superseded.append(lost[dvv.PUT_ID])
-            self.ids.remember_all(superseded, partition, skey)
+            self.ids.remember_all(superseded, partition, storage_key)
         else:
-            purged_actor = self.identity.retired_actors.actor_for_key(skey)
+            purged_actor = self.identity.retired_actors.actor_for_key(storage_key)
             new, actor, n = self.assign_dot(
                 partition, clock, context, value, update, separate_actor, purged_actor
             )
             if clock:
-                new, superseded = self.apply_superseded(skey, clock, new)
+                new, superseded = self.apply_superseded(storage_key, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
-            self.expiry_index.update(skey, new, self.superseded_ids, self._now)
-        return new, self._write(skey, old, dvv.encode(new)), actor, n, superseded
+            self.expiry_index.update(storage_key, new, self.superseded_ids, self._now)
+        return new, self._write(storage_key, old, dvv.encode(new)), actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
@@ -315,24 +322,29 @@ class Replica:
         return b"" if own in self.identity.retired_actors.reappeared else own
 
     def merge(
-        self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes] = ()
+        self, partition: int, storage_key: bytes, obj: bytes, superseded: Iterable[bytes] = ()
     ) -> bytes:
         """Merge an object from another node, and return the resulting row.
 
         Idempotent and commutative: late, repeated and reordered objects need no special case.
         `superseded` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
-        return self.accept(partition, skey, obj, superseded, b"")[0]
+        return self.accept(partition, storage_key, obj, superseded, b"")[0]
 
     def accept(
-        self, partition: int, skey: bytes, obj: bytes, superseded: Iterable[bytes], actor: bytes
+        self,
+        partition: int,
+        storage_key: bytes,
+        obj: bytes,
+        superseded: Iterable[bytes],
+        actor: bytes,
     ) -> tuple[bytes, int]:
         """Merge an object just written by `actor`. Return the row and any reused counter.
 
         If a dot was reused, the object is rejected, because merging would treat its value as
         superseded.
         """
-        old = self.record(skey)
+        old = self.record(storage_key)
         stored = old[CHECKSUM_BYTES:]
         if stored == obj and not superseded:  # else the row may hold an id that must be hidden
             return obj, 0
@@ -340,32 +352,32 @@ class Replica:
         mine = dvv.decode(stored) if stored else []
         if (at := self._overwriting_entry(partition, mine, theirs)) >= 0:
             if superseded:
-                self.ids.remember_all(superseded, partition, skey)
+                self.ids.remember_all(superseded, partition, storage_key)
             if mine:
                 for lost in mine[at][dvv.VALUES]:
                     if lost[dvv.PUT_ID] not in self.superseded_ids:
-                        self.ids.remember_all((lost[dvv.PUT_ID],), partition, skey)
+                        self.ids.remember_all((lost[dvv.PUT_ID],), partition, storage_key)
             value = theirs[at][dvv.VALUES][0]
             if (
                 value[dvv.FLAGS] & ~dvv.PLAIN
                 or value[dvv.EXPIRES_MS]
                 or self.expiry_index.partitions
             ):
-                self.expiry_index.update(skey, theirs, self.superseded_ids, self._now)
-            return self._write(skey, old, dvv.encode(theirs)), 0
+                self.expiry_index.update(storage_key, theirs, self.superseded_ids, self._now)
+            return self._write(storage_key, old, dvv.encode(theirs)), 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return stored, seen
-        self.ids.remember_all(superseded, partition, skey)
+        self.ids.remember_all(superseded, partition, storage_key)
         merged = dvv.merge(mine, theirs)
         if not self.retire_if_peer_ahead(partition, mine, theirs):
-            merged, _ = self.apply_superseded(skey, mine, merged)
+            merged, _ = self.apply_superseded(storage_key, mine, merged)
         if merged == mine:
             return stored, 0
-        self.expiry_index.update(skey, merged, self.superseded_ids, self._now)
-        return self._write(skey, old, dvv.encode(merged)), 0
+        self.expiry_index.update(storage_key, merged, self.superseded_ids, self._now)
+        return self._write(storage_key, old, dvv.encode(merged)), 0
 
     def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
         """The index of the entry whose single new value replaces the whole row, or -1.
@@ -455,30 +467,32 @@ class Replica:
         return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)
 
     def apply_superseded(
-        self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
+        self, storage_key: bytes, mine: dvv.Clock, merged: dvv.Clock
     ) -> tuple[dvv.Clock, list[bytes]]:
         """Remember the put ids that the merge supersedes and drop their other dots (D5).
 
         A retry may be superseded before the first attempt arrives.
         """
-        superseded = self.remember_superseded(skey, mine, merged)
+        superseded = self.remember_superseded(storage_key, mine, merged)
         if self.superseded_ids and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
             ids = dvv.ids_of(merged)
             if len(ids) > 1:  # the last value is kept, even if superseded
-                merged = self._drop_superseded(skey, merged, ids)
+                merged = self._drop_superseded(storage_key, merged, ids)
         return merged, superseded
 
-    def remember_superseded(self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock) -> list[bytes]:
+    def remember_superseded(
+        self, storage_key: bytes, mine: dvv.Clock, merged: dvv.Clock
+    ) -> list[bytes]:
         """Remember the put ids that the merge supersedes, without dropping their other dots.
 
         Hints need this: the replacement may already be delivered and deleted, so dropping the old
         value could leave a read with neither.
         """
         superseded = dvv.newly_superseded(mine, merged) if mine else []
-        self.ids.remember_all(superseded, partition_of_storage_key(skey), skey)
+        self.ids.remember_all(superseded, partition_of_storage_key(storage_key), storage_key)
         return superseded
 
-    def _drop_superseded(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
+    def _drop_superseded(self, storage_key: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
         # Drop the second dot of a superseded put if the format allows. Otherwise, hide it from
         # readers (`live`) and keep its id while the row holds it. Do neither if no other value is
         # left: if the superseding row was lost here, this may be the last copy.
@@ -489,7 +503,7 @@ class Replica:
             for put_id in dvv.ids_of(clock):
                 if put_id in self.superseded_ids:
                     self.stats["ids_hidden"] += 1
-                    self.ids.retain_while_stored(put_id, skey)
+                    self.ids.retain_while_stored(put_id, storage_key)
         return clock
 
     def detect_reused_dot(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
@@ -518,11 +532,11 @@ class Replica:
     def check(self) -> None:
         """Verify storage keys and Merkle trees. Reads every row."""
         trees = MerkleTrees()
-        for skey, record in self._store.scan(OBJECTS):
-            assert skey == ring.storage_key(skey_key(skey), self._config.partitions), (
-                "misplaced row"
-            )
-            trees.change(skey, tree_hash(record), 1)
+        for storage_key, record in self._store.scan(OBJECTS):
+            assert storage_key == ring.storage_key(
+                full_key_of(storage_key), self._config.partitions
+            ), "misplaced row"
+            trees.change(storage_key, tree_hash(record), 1)
         stored = self.trees.pack()
         summed = {
             partition: tree

@@ -36,8 +36,8 @@ _RECORD = Struct(">Q8s")  # the final counter, and the key's hash if `actor_for_
 _NO_KEY = bytes(8)
 
 
-def _hash(skey: bytes) -> bytes:
-    return digest(skey)[:8]
+def _hash(storage_key: bytes) -> bytes:
+    return digest(storage_key)[:8]
 
 
 class RetiredActors:
@@ -69,14 +69,14 @@ class RetiredActors:
         record = self._purged.get(actor)
         return self.reappeared.get(actor) if record is None else _RECORD.unpack(record)[0]
 
-    def actor_for_key(self, skey: bytes) -> bytes:
+    def actor_for_key(self, storage_key: bytes) -> bytes:
         """Return the local actor that was the only one in a key's purged row, or b""."""
-        return self._by_key.get(_hash(skey), b"") if self._by_key else b""
+        return self._by_key.get(_hash(storage_key), b"") if self._by_key else b""
 
-    def add(self, skey: bytes, clock: dvv.Clock, prefix: bytes) -> None:
+    def add(self, storage_key: bytes, clock: dvv.Clock, prefix: bytes) -> None:
         """Record the actors of a purged row. Local ones start with `prefix`."""
         is_single = len(clock) == 1 and clock[0][dvv.ACTOR].startswith(prefix)
-        key_hash = _hash(skey) if is_single else _NO_KEY
+        key_hash = _hash(storage_key) if is_single else _NO_KEY
         for actor, n, _ in clock:
             known = self.final(actor)
             self.remove(actor)

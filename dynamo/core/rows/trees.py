@@ -82,8 +82,8 @@ class MerkleTree:
         # of the cost of syncing a partition.
         self._parents: array[int] | None = None
 
-    def change(self, skey: bytes, delta: int, rows: int) -> None:
-        leaf = skey[2] << 8 | skey[3]  # `skey_leaf`, inlined because every write comes here
+    def change(self, storage_key: bytes, delta: int, rows: int) -> None:
+        leaf = storage_key[2] << 8 | storage_key[3]  # `leaf_of`, inlined for speed
         number = leaf >> 6
         group = self.groups[number]
         if group is None:
@@ -93,7 +93,7 @@ class MerkleTree:
             self._parents[number] ^= delta
         self.root ^= delta
         self.rows += rows
-        if rows and skey[4:5] == b"\0":
+        if rows and storage_key[4:5] == b"\0":
             self._count_grouped(leaf, rows)
 
     def _count_grouped(self, leaf: int, rows: int) -> None:
@@ -216,22 +216,22 @@ class MerkleTrees:
 
     # --- updates
 
-    def change(self, skey: bytes, delta: int, rows: int) -> None:
+    def change(self, storage_key: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        partition = skey[0] << 8 | skey[1]  # likewise inlined
+        partition = storage_key[0] << 8 | storage_key[1]  # likewise inlined
         if partition not in self.unknown:
             tree = self._trees.get(partition)
             if tree is None:
                 tree = self._trees[partition] = MerkleTree()
-            tree.change(skey, delta, rows)
+            tree.change(storage_key, delta, rows)
             if not tree.rows:
                 del self._trees[partition]
         elif (expected := self.unknown[partition]) is not None:
             self.unknown[partition] = expected + rows
         if self.rebuilding:
             rebuild = self.rebuilding.get(partition)
-            if rebuild is not None and skey < rebuild.at:
-                rebuild.tree.change(skey, delta, rows)
+            if rebuild is not None and storage_key < rebuild.at:
+                rebuild.tree.change(storage_key, delta, rows)
 
     def drop(self, partition: int) -> None:
         """Remove a partition's tree."""
@@ -269,8 +269,8 @@ class MerkleTrees:
         None before that, or if there was no old tree.
         """
         rebuild = self.rebuilding[partition]
-        for skey, delta in rows:
-            rebuild.tree.change(skey, delta, 1)
+        for storage_key, delta in rows:
+            rebuild.tree.change(storage_key, delta, 1)
         rebuild.at = at
         if at:
             return None

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
-from dynamo.core.base.storage_keys import skey_prefix
+from dynamo.core.base.storage_keys import partition_prefix_of
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import intact
@@ -86,20 +86,20 @@ class Scrub:
         """Read up to `rows_max` rows, quarantine the corrupt ones and return the number read."""
         rows = size = 0
         rotten: list[bytes] = []
-        partition = skey_prefix(self._at)
-        for skey, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
-            if skey_prefix(skey) != partition:
+        partition = partition_prefix_of(self._at)
+        for storage_key, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
+            if partition_prefix_of(storage_key) != partition:
                 self._end_partition(partition)
-                partition = skey_prefix(skey)
+                partition = partition_prefix_of(storage_key)
             rows += 1
             size += len(record)
-            if not intact(skey, record):
-                rotten.append(skey)
-            self._at = skey + b"\0"
+            if not intact(storage_key, record):
+                rotten.append(storage_key)
+            self._at = storage_key + b"\0"
             if size >= SLICE_BYTES:
                 break
-        for skey in rotten:
-            self._set_aside(skey)
+        for storage_key in rotten:
+            self._set_aside(storage_key)
         self.rows += rows
         self.stats["rows_scrubbed"] += rows
         if rows < rows_max and size < SLICE_BYTES:
@@ -107,12 +107,12 @@ class Scrub:
             self._end_space()
         return rows
 
-    def _set_aside(self, skey: bytes) -> None:
+    def _set_aside(self, storage_key: bytes) -> None:
         self.stats["rot_scrubbed"] += 1
         if _SPACES[self._space] == OBJECTS:
-            self._replica.record(skey)
+            self._replica.record(storage_key)
         else:
-            self._hints.row(skey)
+            self._hints.row(storage_key)
 
     def _end_partition(self, partition: bytes) -> None:
         if partition and _SPACES[self._space] == OBJECTS:

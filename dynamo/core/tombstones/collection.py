@@ -365,7 +365,10 @@ class TombstoneGC:
         lines = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
         for _, line in lines:
             known.include(line)
-        held = [(skey, self._replica.record(skey)[:CHECKSUM_BYTES]) for skey, _ in lines]
+        held = [
+            (storage_key, self._replica.record(storage_key)[:CHECKSUM_BYTES])
+            for storage_key, _ in lines
+        ]
         rows = self._still(self._cluster.name, number, held)
         if rows:
             self._seq += 1
@@ -404,7 +407,7 @@ class TombstoneGC:
             wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
             page.due_ms = now_ms + wait_ms
             page.tries += 1
-            rows = [[skey, check] for skey, check in page.rows.items()]
+            rows = [[storage_key, check] for storage_key, check in page.rows.items()]
             mark *= page.erase
             question = m.Bury(page.req, wait_ms, page.partition, *register.epoch, sweep, mark, rows)
             self._outbox += [(name, question) for name in page.waiting]
@@ -416,12 +419,16 @@ class TombstoneGC:
             return
         if page.erase != bool(message.mark):
             return  # a late response to the previous phase
-        if not all(type(skey) is bytes for skey in message.gone):
+        if not all(type(storage_key) is bytes for storage_key in message.gone):
             raise Malformed("BURIED is a list of storage keys")
         del page.waiting[sender]
         if not page.erase:
             agreed = dict.fromkeys(message.gone)
-            page.rows = {skey: check for skey, check in page.rows.items() if skey in agreed}
+            page.rows = {
+                storage_key: check
+                for storage_key, check in page.rows.items()
+                if storage_key in agreed
+            }
             if not page.rows:
                 page.waiting.clear()
         self._due_ms = 0
@@ -457,27 +464,31 @@ class TombstoneGC:
 
     def _still(self, asker: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
         """Return the rows that can be purged, given this node's current state."""
-        return {skey: check for skey, check in rows if self._may_go(asker, number, skey, check)}
+        return {
+            storage_key: check
+            for storage_key, check in rows
+            if self._may_go(asker, number, storage_key, check)
+        }
 
-    def _may_go(self, asker: str, number: int, skey: bytes, check: bytes) -> bool:
+    def _may_go(self, asker: str, number: int, storage_key: bytes, check: bytes) -> bool:
         """Return whether the row matches `check`, is dead, and was unchanged long enough (Y2)."""
         answered_ms = self._answered.get(asker, {}).get(number)
-        line = self._expiry_index.entry(skey)
+        line = self._expiry_index.entry(storage_key)
         if answered_ms is None or line is None:
             return False
         if line.changed_ms > answered_ms - self._config.quiet_ms:
             return False
-        record = self._replica.record(skey)
+        record = self._replica.record(storage_key)
         if not record or record[:CHECKSUM_BYTES] != check:
             return False
         return not self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
 
     def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.take(f"c/{partition}", [mark])  # Y5
-        for skey in rows:
-            record = self._replica.record(skey)
-            self._deletions.note(skey, record[CHECKSUM_BYTES:])
-            self._replica.purge(skey, record)
+        for storage_key in rows:
+            record = self._replica.record(storage_key)
+            self._deletions.note(storage_key, record[CHECKSUM_BYTES:])
+            self._replica.purge(storage_key, record)
         self.stats["rows_collected"] += len(rows)
 
     # --- operator interface
@@ -497,12 +508,12 @@ class TombstoneGC:
             "kept_by": self._kept_by(),
         }
 
-    def key(self, skey: bytes) -> reports.KeyTombstone | None:
+    def key(self, storage_key: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
-        line = self._expiry_index.entry(skey)
+        line = self._expiry_index.entry(storage_key)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None
-        partition = partition_of_storage_key(skey)
+        partition = partition_of_storage_key(storage_key)
         kept = self.kept.get(partition)
         silent = [why for why in self._kept_by().values() if why.endswith(SILENT)]
         why = WHY[kept[1]].format(kept[0]) if kept else next(iter(silent), "")

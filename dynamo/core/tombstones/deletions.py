@@ -26,7 +26,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import PURGED
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
+from dynamo.core.base.storage_keys import partition_of_storage_key, partition_prefix_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.rows.kept import superseded_part
@@ -177,12 +177,12 @@ class Deletions:
 
     # --- deleted keys
 
-    def note(self, skey: bytes, obj: bytes) -> None:
+    def note(self, storage_key: bytes, obj: bytes) -> None:
         """Record a row that is being purged."""
-        partition = partition_of_storage_key(skey)
+        partition = partition_of_storage_key(storage_key)
         if not self._partitions >> partition & 1:
             return
-        count_key, key = KEYS + skey_prefix(skey), _key(skey)
+        count_key, key = KEYS + partition_prefix_of(storage_key), _key(storage_key)
         count = int.from_bytes(self._store.get(PURGED, count_key) or b"", "big") + 1
         if count > max(PARTITION_KEYS_MIN, KEYS_MAX // self._cluster.table.partitions):
             self.forget(partition)
@@ -202,8 +202,9 @@ class Deletions:
         if not 0 <= partition < table.partitions:
             raise Malformed("ASK_DELETED names an unknown partition")
         if not all(
-            type(skey) is bytes and skey_prefix(skey) == partition.to_bytes(2, "big")
-            for skey in message.keys
+            type(storage_key) is bytes
+            and partition_prefix_of(storage_key) == partition.to_bytes(2, "big")
+            for storage_key in message.keys
         ):
             raise Malformed("ASK_DELETED must list storage keys from one partition")
         if not cluster.gone(sender) or not cluster.confirmed or cluster.gone(cluster.name):
@@ -237,16 +238,16 @@ class Deletions:
 
     def _known(self, keys: list[bytes]) -> Iterator[list[Any]]:
         """Yield [storage key, status, known clock, deleted part of it] for each known key."""
-        for skey in keys:
-            row = dvv.decode(self._replica.obj(skey))
-            erased = self._store.get(PURGED, _key(skey))
+        for storage_key in keys:
+            row = dvv.decode(self._replica.obj(storage_key))
+            erased = self._store.get(PURGED, _key(storage_key))
             if not row and erased is None:
                 continue
             over = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
             before = dvv.decode(erased or b"")
             deleted = NOT_TOLD if erased == b"" else DELETED if over or erased else NOT_DELETED
             known, gone = (dvv.merge(_bare(clock), before) for clock in (row, superseded_part(row)))
-            yield [skey, deleted, dvv.encode(known), dvv.encode(gone)]
+            yield [storage_key, deleted, dvv.encode(known), dvv.encode(gone)]
 
     def kept(self) -> dict[str, reports.RemovedHolder]:
         """The key counts and addresses of running removed nodes that hold keys for review."""
@@ -277,5 +278,5 @@ def _bare(clock: dvv.Clock) -> dvv.Clock:
     return [(actor, n, []) for actor, n, _ in clock]
 
 
-def _key(skey: bytes) -> bytes:
-    return KEYS + skey_prefix(skey) + digest(skey)[:8]
+def _key(storage_key: bytes) -> bytes:
+    return KEYS + partition_prefix_of(storage_key) + digest(storage_key)[:8]

@@ -22,7 +22,7 @@ from typing import Any
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, HINTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
@@ -61,10 +61,12 @@ class Aside:
 
     # --- quarantined keys
 
-    def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
+    def put(self, storage_key: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
-        self.kept += quarantine_row(self._store, skey, encode_record(skey, dvv.encode(clock)))
-        self._replica.purge(skey, record)
+        self.kept += quarantine_row(
+            self._store, storage_key, encode_record(storage_key, dvv.encode(clock))
+        )
+        self._replica.purge(storage_key, record)
 
     def run(self, now_ms: int) -> None:
         """Count the kept rows and drop those that the cluster already has."""
@@ -74,11 +76,11 @@ class Aside:
         if self._due_ms is None or now_ms < self._due_ms:
             return
         rows = list(self._store.scan(ASIDE, self._at, None, LOOKED_AT))
-        for skey, record in rows:
-            if self._is_needed(skey, record):
+        for storage_key, record in rows:
+            if self._is_needed(storage_key, record):
                 self._counted += 1
             else:
-                self._store.delete(ASIDE, skey)
+                self._store.delete(ASIDE, storage_key)
         if len(rows) == LOOKED_AT:
             self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
             return
@@ -91,17 +93,19 @@ class Aside:
     def _begin(self, due_ms: int) -> None:
         self._at, self._counted, self._waits, self._due_ms = b"", 0, False, due_ms
 
-    def _is_needed(self, skey: bytes, record: bytes) -> bool:
+    def _is_needed(self, storage_key: bytes, record: bytes) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
-        partition = partition_of_storage_key(skey)
+        partition = partition_of_storage_key(storage_key)
         owner = self._cluster.name in self._cluster.table.registers[partition].cur
         if owner and not self._replica.identity.counts_toward_r(partition):
             self._waits = True
             return True
-        return has_live_value(self._unknown(skey, record))
+        return has_live_value(self._unknown(storage_key, record))
 
-    def _unknown(self, skey: bytes, record: bytes) -> dvv.Clock:
-        return without_covered(clock_of(skey, record), dvv.decode(self._replica.obj(skey)))
+    def _unknown(self, storage_key: bytes, record: bytes) -> dvv.Clock:
+        return without_covered(
+            clock_of(storage_key, record), dvv.decode(self._replica.obj(storage_key))
+        )
 
     def next_due_ms(self) -> int | None:
         """When `run` is next due, or None once all rows are checked."""
@@ -121,34 +125,41 @@ class Aside:
         except ValueError:
             return {"error": f"{after[:40]!r} is not a valid page cursor"}
         found, at = self._page(start, PAGE_ROWS)
-        return {"rows": [_told(skey, values) for skey, values in found], "next": at.hex()}
+        return {
+            "rows": [_told(storage_key, values) for storage_key, values in found],
+            "next": at.hex(),
+        }
 
     def _page(self, start: bytes, limit: int) -> tuple[Found, bytes]:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
         found: Found = []
         count = size = 0
         alone = self._duplicates.given_up
-        for skey, record in self._store.scan(HINTS if alone else ASIDE, start, None, limit):
-            count, size, start = count + 1, size + len(record), skey + b"\0"
-            own = self._alone(skey) if alone else dvv.values_of(self._unknown(skey, record))
+        for storage_key, record in self._store.scan(HINTS if alone else ASIDE, start, None, limit):
+            count, size, start = count + 1, size + len(record), storage_key + b"\0"
+            own = (
+                self._alone(storage_key)
+                if alone
+                else dvv.values_of(self._unknown(storage_key, record))
+            )
             if own:
-                found.append((skey, own))
+                found.append((storage_key, own))
             if size >= PAGE_BYTES:
                 return found, start
         return found, start if count == limit else b""
 
-    def _alone(self, skey: bytes) -> list[dvv.Value]:
+    def _alone(self, storage_key: bytes) -> list[dvv.Value]:
         """Return the values written through this process, unless another replica has them."""
         row, partition, replica = (
-            self._hints.row(skey),
-            partition_of_storage_key(skey),
+            self._hints.row(storage_key),
+            partition_of_storage_key(storage_key),
             self._replica,
         )
         writers = self._cluster.table.writers(partition)
         others = [name for name in writers if name != self._duplicates.name]
         if row is None or any(name not in row.hint_targets for name in others):
             return []
-        obj = row.obj or replica.obj(skey)
+        obj = row.obj or replica.obj(storage_key)
         return [
             value
             for actor, _, values in (dvv.decode(obj) if obj else ())
@@ -182,21 +193,23 @@ class Aside:
     def _let_go(self, offer: bool) -> int:
         """Restore (if `offer`) or purge the next batch, and return the number of keys."""
         size = done = 0
-        for skey, record in list(self._store.scan(ASIDE, limit=LET_GO)):
-            clock = clock_of(skey, record) if offer else []
+        for storage_key, record in list(self._store.scan(ASIDE, limit=LET_GO)):
+            clock = clock_of(storage_key, record) if offer else []
             if clock:
-                self._replica.merge(partition_of_storage_key(skey), skey, dvv.encode(clock))
-            self._store.delete(ASIDE, skey)
+                self._replica.merge(
+                    partition_of_storage_key(storage_key), storage_key, dvv.encode(clock)
+                )
+            self._store.delete(ASIDE, storage_key)
             done, size = done + 1, size + len(record)
             if size >= PAGE_BYTES:
                 break
         return done
 
 
-def _told(skey: bytes, values: list[dvv.Value]) -> reports.AsideRow:
+def _told(storage_key: bytes, values: list[dvv.Value]) -> reports.AsideRow:
     alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
     return {
-        "key": skey_key(skey).hex(),
+        "key": full_key_of(storage_key).hex(),
         "deleted": len(alive) < len(values),
         "values": [
             (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])

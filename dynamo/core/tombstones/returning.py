@@ -195,8 +195,8 @@ class Returning:
                 at = rows[-1][0] + b"\0"
                 self._at = (partition, missed[partition], at)
                 keys = {
-                    skey: None
-                    for skey, record in rows
+                    storage_key: None
+                    for storage_key, record in rows
                     if has_live_value(dvv.decode(record[CHECKSUM_BYTES:]))
                 }
                 if keys:
@@ -228,12 +228,12 @@ class Returning:
             if row[0] not in page.keys or not NOT_DELETED <= row[1] <= NOT_TOLD:
                 raise Malformed("DELETED_ARE has an unrequested key or an invalid status")
         told = [
-            (skey, _Told(status, *map(dvv.decode, clocks)))
-            for skey, status, *clocks in message.rows
+            (storage_key, _Told(status, *map(dvv.decode, clocks)))
+            for storage_key, status, *clocks in message.rows
         ]
-        for skey, one in told:
-            other = page.found.get(skey, UNKNOWN)
-            page.found[skey] = _Told(
+        for storage_key, one in told:
+            other = page.found.get(storage_key, UNKNOWN)
+            page.found[storage_key] = _Told(
                 max(one.deleted, other.deleted),
                 dvv.merge(one.known, other.known),
                 dvv.merge(one.gone, other.gone),
@@ -243,12 +243,12 @@ class Returning:
 
     def _sort(self, page: _Page) -> None:
         """Keep the rows that can be handed over, and quarantine or drop the others."""
-        for skey in page.keys:
-            record = self._replica.record(skey)
+        for storage_key in page.keys:
+            record = self._replica.record(storage_key)
             if not record:
                 continue
             mine = dvv.decode(record[CHECKSUM_BYTES:])
-            deleted, known, gone = page.found.get(skey, UNKNOWN)
+            deleted, known, gone = page.found.get(storage_key, UNKNOWN)
             seen = deleted == DELETED and _has(mine, gone)
             if page.knows and (seen or deleted == NOT_DELETED):
                 continue
@@ -256,18 +256,20 @@ class Returning:
             if has_live_value(left):
                 # Unless the key was deleted, keep the whole row. If values that the replicas still
                 # hold were removed, a restore would supersede them.
-                self._aside.put(skey, record, left if deleted else mine)
-                self._leave_tombstones(skey, mine)
+                self._aside.put(storage_key, record, left if deleted else mine)
+                self._leave_tombstones(storage_key, mine)
                 self.stats["rows_set_aside"] += 1
             elif deleted:
-                self._replica.purge(skey, record)
+                self._replica.purge(storage_key, record)
                 self.stats["rows_deleted_elsewhere"] += 1
 
-    def _leave_tombstones(self, skey: bytes, clock: dvv.Clock) -> None:
+    def _leave_tombstones(self, storage_key: bytes, clock: dvv.Clock) -> None:
         """Keep a quarantined row's tombstones in service, so that its deletes still replicate."""
         rest = superseded_part(clock)
         if dvv.values_of(rest) and not has_live_value(rest):
-            self._replica.merge(partition_of_storage_key(skey), skey, dvv.encode(rest))
+            self._replica.merge(
+                partition_of_storage_key(storage_key), storage_key, dvv.encode(rest)
+            )
 
 
 def _has(mine: dvv.Clock, known: dvv.Clock) -> bool:

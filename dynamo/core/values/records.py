@@ -19,14 +19,17 @@ digest = mmh3.mmh3_x64_128_digest
 seed = mmh3.mmh3_32_uintdigest
 
 
-def encode_record(skey: bytes, body: bytes) -> bytes:
-    """The record that stores `body` under `skey`."""
-    return digest(body, seed(skey))[:CHECKSUM_BYTES] + body
+def encode_record(storage_key: bytes, body: bytes) -> bytes:
+    """The record that stores `body` under `storage_key`."""
+    return digest(body, seed(storage_key))[:CHECKSUM_BYTES] + body
 
 
-def intact(skey: bytes, record: bytes) -> bool:
+def intact(storage_key: bytes, record: bytes) -> bool:
     """Return whether a record's checksum matches its body and key."""
-    return digest(record[CHECKSUM_BYTES:], seed(skey))[:CHECKSUM_BYTES] == record[:CHECKSUM_BYTES]
+    return (
+        digest(record[CHECKSUM_BYTES:], seed(storage_key))[:CHECKSUM_BYTES]
+        == record[:CHECKSUM_BYTES]
+    )
 
 
 def tree_hash(record: bytes) -> int:

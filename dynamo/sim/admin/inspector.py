@@ -88,11 +88,11 @@ class Inspector(Asker):
             elif what == "hints":
                 self._compare(name, "hints", len(said["hints"]), sum(1 for _ in disk.scan(HINTS)))
         for key in keys:
-            skey = ring.storage_key(key, self._world.config.partitions)
+            storage_key = ring.storage_key(key, self._world.config.partitions)
             for name, host in self._world.hosts.items():
                 said = self.answers.get((name, f"key {key.hex()}"), {})
                 if said:
-                    record = host.disk.peek(OBJECTS, skey) or b""
+                    record = host.disk.peek(OBJECTS, storage_key) or b""
                     row = said["row"]["digest"] if said["row"] else ""
                     self._compare(name, f"row of {key!r}", row, record[:CHECKSUM_BYTES].hex())
 

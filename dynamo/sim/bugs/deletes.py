@@ -67,9 +67,9 @@ def collected_by_grace_seconds(patcher: Patcher) -> None:
     """Each replica purges old tombstones without consulting the others."""
 
     def run(self: TombstoneGC, now_ms: int) -> None:
-        for skey, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
+        for storage_key, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
             if not line.ends_wall_ms and line.changed_ms < now_ms - 3 * self._config.quiet_ms:
-                self._replica.purge(skey, self._replica.record(skey))
+                self._replica.purge(storage_key, self._replica.record(storage_key))
 
     patcher.set(TombstoneGC, "run", run)
 
@@ -141,7 +141,7 @@ def old_disk_believed(patcher: Patcher) -> None:
 @bug("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
 def removed_node_believed(patcher: Patcher) -> None:
     """Replicas keep no record of purged keys, so a removed node resurrects them."""
-    patcher.set(Deletions, "note", lambda self, skey, obj: None)
+    patcher.set(Deletions, "note", lambda self, storage_key, obj: None)
 
 
 @bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)

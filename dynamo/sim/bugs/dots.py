@@ -313,12 +313,12 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
     """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
 
-    def write(self: Replica, skey: bytes, old: bytes, obj: bytes) -> bytes:
+    def write(self: Replica, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
         if not all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(dvv.decode(obj))):
-            return real(self, skey, old, obj)
+            return real(self, storage_key, old, obj)
         if old:
-            self._store.delete(OBJECTS, skey)
-            self.trees.change(skey, tree_hash(old), -1)
+            self._store.delete(OBJECTS, storage_key)
+            self.trees.change(storage_key, tree_hash(old), -1)
         return obj
 
     patcher.set(Replica, "_write", write)

@@ -33,7 +33,7 @@ def forwarded_again_as_new(patcher: Patcher) -> None:
 @bug("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
 def put_ids_not_remembered(patcher: Patcher) -> None:
     """The id of a superseded put is forgotten with its value."""
-    patcher.set(PutIds, "remember_all", lambda self, put_ids, partition, skey: None)
+    patcher.set(PutIds, "remember_all", lambda self, put_ids, partition, storage_key: None)
 
 
 @bug(
@@ -53,14 +53,14 @@ def ids_compared_and_not_dots(patcher: Patcher) -> None:
     """A put counts as superseded only when no dot of it is left."""
 
     def settle(
-        self: Replica, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
+        self: Replica, storage_key: bytes, mine: dvv.Clock, merged: dvv.Clock
     ) -> tuple[dvv.Clock, list[bytes]]:
         kept = dvv.ids_of(merged)
         gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
         for put_id in gone:
-            self.ids.remember(put_id, partition_of_storage_key(skey))
+            self.ids.remember(put_id, partition_of_storage_key(storage_key))
         if self.superseded_ids and len(kept) > 1:
-            merged = self._drop_superseded(skey, merged, kept)
+            merged = self._drop_superseded(storage_key, merged, kept)
         return merged, gone
 
     patcher.set(Replica, "apply_superseded", settle)
@@ -69,5 +69,5 @@ def ids_compared_and_not_dots(patcher: Patcher) -> None:
 @bug("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
 def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
-    patcher.set(Replica, "_drop_superseded", lambda self, skey, clock, ids: clock)
+    patcher.set(Replica, "_drop_superseded", lambda self, storage_key, clock, ids: clock)
     patcher.set(Visibility, "live_values", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

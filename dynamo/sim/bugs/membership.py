@@ -132,8 +132,8 @@ def hints_of_a_removed_home_kept_for_it(patcher: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._reroute_hint
 
-    def pass_on(self: HintDelivery, partition: int, skey: bytes, row: HintRow) -> None:
+    def pass_on(self: HintDelivery, partition: int, storage_key: bytes, row: HintRow) -> None:
         if not any(map(self._cluster.gone, row.hint_targets)):
-            real(self, partition, skey, row)
+            real(self, partition, storage_key, row)
 
     patcher.set(HintDelivery, "_reroute_hint", pass_on)

@@ -46,11 +46,11 @@ def hint_erased_on_send(patcher: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
-    def deliver(self: HintDelivery, hint_target: str, skey: bytes, now_ms: int) -> int:
-        size = real(self, hint_target, skey, now_ms)
-        row = self._hints.row(skey)
+    def deliver(self: HintDelivery, hint_target: str, storage_key: bytes, now_ms: int) -> int:
+        size = real(self, hint_target, storage_key, now_ms)
+        row = self._hints.row(storage_key)
         if row is not None and hint_target in row[0]:
-            self._hints.mark_delivered(hint_target, skey, row)
+            self._hints.mark_delivered(hint_target, storage_key, row)
         return size
 
     patcher.set(HintDelivery, "_deliver", deliver)
@@ -64,10 +64,10 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
         sent = self._in_flight.pop(message.req, None)
         if sent is None or sent[0] != sender:
             return
-        hint_target, skey = sent[:2]
-        row = self._hints.row(skey)
+        hint_target, storage_key = sent[:2]
+        row = self._hints.row(storage_key)
         if message.status == m.STORED and row is not None and hint_target in row[0]:
-            self._hints.mark_delivered(hint_target, skey, row)
+            self._hints.mark_delivered(hint_target, storage_key, row)
 
     patcher.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 
@@ -113,9 +113,9 @@ def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
     real = Hints.add
 
     def take(
-        self: Hints, skey: bytes, hint_target: str, obj: bytes, needed: bool, *rest: Any
+        self: Hints, storage_key: bytes, hint_target: str, obj: bytes, needed: bool, *rest: Any
     ) -> bool:
-        real(self, skey, hint_target, obj, False, *rest)
+        real(self, storage_key, hint_target, obj, False, *rest)
         return True
 
     patcher.set(Hints, "add", take)
@@ -125,8 +125,8 @@ def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
 def hint_kept_as_an_own_row(patcher: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
-    def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
-        self._replica.merge(partition_of_storage_key(skey), skey, obj)
+    def take(self: Hints, storage_key: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
+        self._replica.merge(partition_of_storage_key(storage_key), storage_key, obj)
         return True
 
     patcher.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
@@ -139,11 +139,11 @@ def deletes_not_handed_off(patcher: Patcher) -> None:
     """A fallback node discards tombstones."""
     real = Hints.add
 
-    def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
+    def take(self: Hints, storage_key: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
         values = dvv.values_of(dvv.decode(obj))
         if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
             return True
-        return real(self, skey, hint_target, obj, *rest)
+        return real(self, storage_key, hint_target, obj, *rest)
 
     patcher.set(Hints, "add", take)
 
@@ -159,10 +159,12 @@ def hints_sent_all_at_once(patcher: Patcher) -> None:
     def send(
         self: HintDelivery, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int
     ) -> None:
-        flying = {skey for to, skey, _, _ in self._in_flight.values() if to == hint_target}
-        for skey in list(pending):
-            if skey not in flying:
-                self._deliver(hint_target, skey, now_ms)
+        flying = {
+            storage_key for to, storage_key, _, _ in self._in_flight.values() if to == hint_target
+        }
+        for storage_key in list(pending):
+            if storage_key not in flying:
+                self._deliver(hint_target, storage_key, now_ms)
 
     patcher.set(HintDelivery, "_send", send)
 
@@ -175,9 +177,9 @@ def leaf_not_updated(patcher: Patcher) -> None:
     """Overwriting a row does not update the Merkle tree."""
     real = MerkleTrees.change
 
-    def change(self: MerkleTrees, skey: bytes, delta: int, rows: int) -> None:
+    def change(self: MerkleTrees, storage_key: bytes, delta: int, rows: int) -> None:
         if rows:
-            real(self, skey, delta, rows)
+            real(self, storage_key, delta, rows)
 
     patcher.set(MerkleTrees, "change", change)
 
@@ -229,9 +231,9 @@ def tree_committed_apart(patcher: Patcher) -> None:
 def corrupt_taken_for_absent(patcher: Patcher) -> None:
     """A corrupt record is dropped, and its key is reported as absent."""
 
-    def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
-        self._store.delete(OBJECTS, skey)
-        self.trees.forget(partition_of_storage_key(skey))
+    def quarantine(self: Replica, storage_key: bytes, record: bytes) -> None:
+        self._store.delete(OBJECTS, storage_key)
+        self.trees.forget(partition_of_storage_key(storage_key))
         self.stats["records_corrupt"] += 1
 
     patcher.set(Replica, "_isolate_corrupt", quarantine)
@@ -308,8 +310,8 @@ def loss_not_written_down(patcher: Patcher) -> None:
 def checks_not_checked(patcher: Patcher) -> None:
     """Record checksums are not verified."""
 
-    def record(self: Replica, skey: bytes) -> bytes:
-        found: bytes | None = self._store.get(OBJECTS, skey)
+    def record(self: Replica, storage_key: bytes) -> bytes:
+        found: bytes | None = self._store.get(OBJECTS, storage_key)
         return found or b""
 
     def rows(
@@ -364,9 +366,9 @@ def owners_never_compare(patcher: Patcher) -> None:
 def copied_and_not_merged(patcher: Patcher) -> None:
     """Anti-entropy overwrites the local row instead of merging."""
 
-    def take(self: MerkleDiff, walk: Any, skey: bytes, obj: bytes) -> None:
+    def take(self: MerkleDiff, walk: Any, storage_key: bytes, obj: bytes) -> None:
         replica = self._replica
-        replica._write(skey, replica.record(skey), obj)
+        replica._write(storage_key, replica.record(storage_key), obj)
 
     patcher.set(MerkleDiff, "_take", take)
 
@@ -379,13 +381,13 @@ def newest_row_wins(patcher: Patcher) -> None:
         return max((value[dvv.STAMP_MS] for value in dvv.values_of(dvv.decode(obj))), default=0)
 
     def accept(
-        self: Replica, partition: int, skey: bytes, obj: bytes, *rest: Any
+        self: Replica, partition: int, storage_key: bytes, obj: bytes, *rest: Any
     ) -> tuple[bytes, int]:
-        old = self.record(skey)
+        old = self.record(storage_key)
         held = old[CHECKSUM_BYTES:]
         if held and newest(held) >= newest(obj):
             return held, 0
-        return self._write(skey, old, obj), 0
+        return self._write(storage_key, old, obj), 0
 
     patcher.set(Replica, "accept", accept)
 
@@ -395,13 +397,13 @@ def moved_and_not_copied(patcher: Patcher) -> None:
     """A replica deletes a row after sending it to another replica."""
     real = MerkleDiff._push
 
-    def push(self: MerkleDiff, walk: Any, skey: bytes, theirs: bytes) -> None:
-        real(self, walk, skey, theirs)
+    def push(self: MerkleDiff, walk: Any, storage_key: bytes, theirs: bytes) -> None:
+        real(self, walk, storage_key, theirs)
         replica = self._replica
-        record = replica.record(skey)
+        record = replica.record(storage_key)
         if record:
-            replica._store.delete(OBJECTS, skey)
-            replica.trees.change(skey, tree_hash(record), -1)
+            replica._store.delete(OBJECTS, storage_key)
+            replica.trees.change(storage_key, tree_hash(record), -1)
 
     patcher.set(MerkleDiff, "_push", push)
 
@@ -419,10 +421,10 @@ def deletes_not_exchanged(patcher: Patcher) -> None:
         self: Replica, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
     ) -> list[tuple[bytes, bytes]]:
         found = []
-        for skey, record in real(self, start, end, limit, bytes_max):
+        for storage_key, record in real(self, start, end, limit, bytes_max):
             values = dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
             if not values or any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
-                found.append((skey, record))
+                found.append((storage_key, record))
         return found
 
     patcher.set(Replica, "rows", rows)

@@ -55,8 +55,8 @@ class Acks:
         key, put_id, flags = put.key, put.put_id, put.flags
         w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
         durable = bool(flags & m.DURABLE)
-        skey = ring.storage_key(key, world.config.partitions)
-        register = world.table.registers[partition_of_storage_key(skey)]
+        storage_key = ring.storage_key(key, world.config.partitions)
+        register = world.table.registers[partition_of_storage_key(storage_key)]
         owners = register.readers
         names = list(owners)
         # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
@@ -67,47 +67,49 @@ class Acks:
         for name in names:
             host = world.hosts[name]
             lost = host.lost_ms >= write.begun_ms
-            if lost or self._has(host.disk, skey, put_id, durable):
+            if lost or self._has(host.disk, storage_key, put_id, durable):
                 disks.append(name)
                 if len(disks) >= w:
                     return
         for alias, host in world.clones.hosts.items():
-            if host.node is not None and self._has(host.disk, skey, put_id, durable):
+            if host.node is not None and self._has(host.disk, storage_key, put_id, durable):
                 disks.append(alias)
         world.oracle.on_disks(write, w, disks)
 
-    def note_collected(self, skey: bytes, clock: dvv.Clock) -> None:
+    def note_collected(self, storage_key: bytes, clock: dvv.Clock) -> None:
         """Record a valid purge of a deleted key: all writes in its row had reached the hosts."""
         for actor, n, _ in clock:
-            self._collected[skey, actor] = max(n, self._collected.get((skey, actor), 0))
+            self._collected[storage_key, actor] = max(
+                n, self._collected.get((storage_key, actor), 0)
+            )
 
-    def purged_up_to(self, skey: bytes, actor: bytes) -> int:
+    def purged_up_to(self, storage_key: bytes, actor: bytes) -> int:
         """Return an actor's last counter that was validly purged from a key, or 0."""
-        return self._collected.get((skey, actor), 0)
+        return self._collected.get((storage_key, actor), 0)
 
     def only_on(self, disk: Disk) -> list[Write]:
         """Return acknowledged writes that this disk has, and that no host has or ever purged."""
         found: dict[str, Write] = {}
         for write, put, _ in self._puts.values():
-            skey = ring.storage_key(put.key, self._world.config.partitions)
-            if write.status == OK and self._has(disk, skey, put.put_id, False):
+            storage_key = ring.storage_key(put.key, self._world.config.partitions)
+            if write.status == OK and self._has(disk, storage_key, put.put_id, False):
                 others = [host.disk for host in self._world.hosts.values()]
-                if not self._was_collected(skey, put.put_id) and not any(
-                    self._has(other, skey, put.put_id, False) for other in others
+                if not self._was_collected(storage_key, put.put_id) and not any(
+                    self._has(other, storage_key, put.put_id, False) for other in others
                 ):
                     found[write.uid] = write
         return list(found.values())
 
-    def _was_collected(self, skey: bytes, put_id: bytes) -> bool:
-        return any(self.purged_up_to(skey, actor) >= n for actor, n in self._dots_of(put_id))
+    def _was_collected(self, storage_key: bytes, put_id: bytes) -> bool:
+        return any(self.purged_up_to(storage_key, actor) >= n for actor, n in self._dots_of(put_id))
 
-    def _has(self, disk: Disk, skey: bytes, put_id: bytes, durable: bool) -> bool:
+    def _has(self, disk: Disk, storage_key: bytes, put_id: bytes, durable: bool) -> bool:
         """Whether this disk has a dot of the put: its value, or one that superseded it."""
         read = disk.synced if durable else disk.peek
         if read(IDS, put_id) is not None:
             return True
         dots = self._dots_of(put_id)
-        for obj in disk.held(skey, durable):
+        for obj in disk.held(storage_key, durable):
             clock = clock_of(obj)
             for actor, n in dots:
                 if dvv.counter(clock, actor) >= n:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
@@ -75,19 +75,19 @@ def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
     return ""
 
 
-def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
+def rows_of(world: World, storage_key: bytes) -> dict[str, bytes]:
     """Return each replica's stored row for a key, or b"" if it has none."""
-    owners = world.table.writers(partition_of_storage_key(skey))
-    records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
+    owners = world.table.writers(partition_of_storage_key(storage_key))
+    records = {name: world.hosts[name].disk.peek(OBJECTS, storage_key) for name in owners}
     return {name: record[CHECKSUM_BYTES:] if record else b"" for name, record in records.items()}
 
 
-def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
+def hints_of(world: World, storage_key: bytes) -> dict[str, tuple[list[str], bytes]]:
     """Return the targets and content of each host's hint for a key."""
     found = {}
     for name, host in world.hosts.items():
-        record = host.disk.peek(HINTS, skey)
-        if record is not None and intact(skey, record):
+        record = host.disk.peek(HINTS, storage_key)
+        if record is not None and intact(storage_key, record):
             hint_targets, _, obj, _ = decode_hint(record[CHECKSUM_BYTES:])
             found[name] = (hint_targets, obj)
     return found
@@ -98,13 +98,15 @@ def note_broken(world: World, key: bytes) -> None:
     if world.broke_ms < 0:
         world.broke_ms = world.now_ms
     if key:
-        skey = ring.storage_key(key, world.config.partitions)
-        world.broken = Broken(world.now_ms, rows_of(world, skey), hints_of(world, skey))
+        storage_key = ring.storage_key(key, world.config.partitions)
+        world.broken = Broken(
+            world.now_ms, rows_of(world, storage_key), hints_of(world, storage_key)
+        )
 
 
-def _set_aside(first: Changes, skey: bytes) -> bool:
+def _set_aside(first: Changes, storage_key: bytes) -> bool:
     """Return whether a commit quarantines a row, because it was corrupt or from an old disk."""
-    return (CORRUPT, skey) in first or (ASIDE, skey) in first
+    return (CORRUPT, storage_key) in first or (ASIDE, storage_key) in first
 
 
 NO_ROW = HintRow([], 0, b"")
@@ -133,14 +135,16 @@ class Dots(Checker):
         return self._of.get(put_id, ())
 
     def committed(self, host: Host, first: Changes) -> None:
-        for space, skey in first:
+        for space, storage_key in first:
             if space != OBJECTS and space != HINTS:
                 continue
-            record = host.disk.peek(space, skey)
+            record = host.disk.peek(space, storage_key)
             if record is None or record in self._records:
                 continue  # already checked on another disk
-            if not intact(skey, record):
-                self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a corrupt record")
+            if not intact(storage_key, record):
+                self.oracle.accuse(
+                    "I14", full_key_of(storage_key), f"{host.name} commits a corrupt record"
+                )
                 continue
             if len(self._records) >= CLOCKS_MAX:
                 self._records.clear()
@@ -151,7 +155,7 @@ class Dots(Checker):
                 if len(self._known) >= CLOCKS_MAX:
                     self._known.clear()
                 self._known[obj] = None
-                self._judge(host, skey, clock_of(obj))
+                self._judge(host, storage_key, clock_of(obj))
 
     def drafted(self, drafts: Drafts) -> None:
         for space, record in drafts:
@@ -169,22 +173,22 @@ class Dots(Checker):
         if len(known) > 1:
             self._note_again(put_id)
 
-    def _judge(self, host: Host, skey: bytes, clock: dvv.Clock) -> None:
+    def _judge(self, host: Host, storage_key: bytes, clock: dvv.Clock) -> None:
         for actor, n, values in clock:
             if not values:
                 continue
-            dots = self._dots.setdefault((skey, actor), {})
+            dots = self._dots.setdefault((storage_key, actor), {})
             for i, value in enumerate(values):
                 first = dots.setdefault(n - i, value[dvv.PUT_ID])
                 self._note(value[dvv.PUT_ID], actor, n - i)
                 if first != value[dvv.PUT_ID]:
                     self.oracle.accuse(
                         "D1",
-                        skey_key(skey),
+                        full_key_of(storage_key),
                         f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
                         f"{host.name}, and was {self._named(first)} before: one dot, two writes",
                     )
-                self._judge_value(host, skey, value)
+                self._judge_value(host, storage_key, value)
 
     def _note_again(self, put_id: bytes) -> None:
         """Record that a put has a second dot.
@@ -205,8 +209,8 @@ class Dots(Checker):
     def _named(self, put_id: bytes) -> str:
         return self.world.uids.get(put_id, put_id.hex())
 
-    def _judge_value(self, host: Host, skey: bytes, value: dvv.Value) -> None:
-        oracle, key = self.oracle, skey_key(skey)
+    def _judge_value(self, host: Host, storage_key: bytes, value: dvv.Value) -> None:
+        oracle, key = self.oracle, full_key_of(storage_key)
         uid = self._named(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
         if write is None or write.key != key:
@@ -235,85 +239,92 @@ class Rows(Checker):
         self._grown: dict[tuple[bytes, bytes], None] = {}  # (before, after) pairs found valid
 
     def committed(self, host: Host, first: Changes) -> None:
-        for (space, skey), before in first.items():
+        for (space, storage_key), before in first.items():
             if space != OBJECTS or before is None:
                 continue
-            after = host.disk.peek(OBJECTS, skey)
+            after = host.disk.peek(OBJECTS, storage_key)
             if after is not None and (before, after) in self._grown:
                 continue  # already checked on another disk
-            if not intact(skey, before):
+            if not intact(storage_key, before):
                 continue
             mine = clock_of(before[CHECKSUM_BYTES:])
             if after is None:
-                if not _set_aside(first, skey) and not (
-                    self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
+                if not _set_aside(first, storage_key) and not (
+                    self._handed_over(host, storage_key, mine)
+                    or self._collected(host, storage_key, mine)
                 ):
                     flags = [value[dvv.FLAGS] & ~dvv.PLAIN for value in dvv.values_of(mine)]
                     number = "I3" if all(flags) else "I1"
                     self.oracle.accuse(
-                        number, skey_key(skey), f"{host.name} drops its row of the key"
+                        number, full_key_of(storage_key), f"{host.name} drops its row of the key"
                     )
                 continue
             now = clock_of(after[CHECKSUM_BYTES:])
             why = fallen(mine, now)
             if why and not (
                 # Purged or quarantined, and written again within one step.
-                _set_aside(first, skey)
-                or (not dvv.newly_superseded(now, mine) and self._collected(host, skey, mine))
+                _set_aside(first, storage_key)
+                or (
+                    not dvv.newly_superseded(now, mine) and self._collected(host, storage_key, mine)
+                )
             ):
                 number = "I3" if "resurrected" in why else "I1"
-                self.oracle.accuse(number, skey_key(skey), f"{host.name} {why}")
+                self.oracle.accuse(number, full_key_of(storage_key), f"{host.name} {why}")
                 continue
             if len(self._grown) >= CLOCKS_MAX:
                 self._grown.clear()
             self._grown[before, after] = None
 
-    def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
+    def _collected(self, host: Host, storage_key: bytes, mine: dvv.Clock) -> bool:
         """Return whether the row has no live value. No disk may still have what it supersedes."""
         world, node = self.world, host.node
         if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.superseded_ids):
             return False
         world.mark("rows collected")
-        world.acks.note_collected(skey, mine)
+        world.acks.note_collected(storage_key, mine)
         for name, other in world.hosts.items():
             if other.forsaken or not world.census.member_names(name):
                 continue
-            for obj in other.disk.held(skey):
+            for obj in other.disk.held(storage_key):
                 left = dvv.newly_superseded(clock_of(obj), mine)
                 if left:
                     ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
                     self.oracle.accuse(
                         "I3",
-                        skey_key(skey),
+                        full_key_of(storage_key),
                         f"{host.name} purges the row that superseded {ids}, which {name} still has",
                     )
         return True
 
-    def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
+    def _handed_over(self, host: Host, storage_key: bytes, mine: dvv.Clock) -> bool:
         """Whether this node no longer owns the row, and every replica has its contents."""
-        world, partition = self.world, partition_of_storage_key(skey)
+        world, partition = self.world, partition_of_storage_key(storage_key)
         if world.census.discarded(host.name) or host.node is None:
             return True
         if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
             return True  # it may have been told that the key was deleted; checked at rest
         owners = host.node.table.writers(partition)  # in its own view, which may be outdated
-        return host.name not in owners and all(holds(world, name, skey, mine) for name in owners)
+        return host.name not in owners and all(
+            holds(world, name, storage_key, mine) for name in owners
+        )
 
 
-def holds(world: World, name: str, skey: bytes, clock: dvv.Clock) -> bool:
+def holds(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
     """Return whether a disk covers a clock. A permanently lost disk is assumed to."""
     host = world.hosts[name]
-    return host.forsaken or _has_all(host, skey, clock)
+    return host.forsaken or _has_all(host, storage_key, clock)
 
 
-def held_by(host: Host, skey: bytes, record: bytes) -> bool:
+def held_by(host: Host, storage_key: bytes, record: bytes) -> bool:
     """Whether a disk covers another disk's row. A corrupt row needs no coverage."""
-    return not intact(skey, record) or _has_all(host, skey, clock_of(record[CHECKSUM_BYTES:]))
+    return not intact(storage_key, record) or _has_all(
+        host, storage_key, clock_of(record[CHECKSUM_BYTES:])
+    )
 
 
-def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
-    record = host.disk.peek(OBJECTS, skey)
-    if record is None or not intact(skey, record):
+def _has_all(host: Host, storage_key: bytes, clock: dvv.Clock) -> bool:
+    record = host.disk.peek(OBJECTS, storage_key)
+    if record is None or not intact(storage_key, record):
         return False
     return not fallen(clock, clock_of(record[CHECKSUM_BYTES:]))
 
@@ -339,74 +350,76 @@ class Hints(Checker):
         self._rows = {at: row for at, row in self._rows.items() if at[0] != host.name}
 
     def _note_rows(self, host: Host, first: Changes) -> None:
-        for (space, skey), before in first.items():
-            if space == OBJECTS and first.get((HINTS, skey), host.disk.peek(HINTS, skey)):
-                self._rows[host.name, skey] = self._deliverable(host, skey, before)
+        for (space, storage_key), before in first.items():
+            if space == OBJECTS and first.get(
+                (HINTS, storage_key), host.disk.peek(HINTS, storage_key)
+            ):
+                self._rows[host.name, storage_key] = self._deliverable(host, storage_key, before)
 
-    def _deliverable(self, host: Host, skey: bytes, default: bytes | None) -> bytes:
+    def _deliverable(self, host: Host, storage_key: bytes, default: bytes | None) -> bytes:
         """The row as of its hint's last write, or b"" if it is corrupt or the disk has lost it."""
-        row = self._rows.get((host.name, skey), default)
-        return row if row and intact(skey, row) and held_by(host, skey, row) else b""
+        row = self._rows.get((host.name, storage_key), default)
+        return row if row and intact(storage_key, row) and held_by(host, storage_key, row) else b""
 
     def committed(self, host: Host, first: Changes) -> None:
         self._note_rows(host, first)
         touched = False
-        for (space, skey), before in first.items():
+        for (space, storage_key), before in first.items():
             if space != HINTS:
                 continue
             touched = True
-            after = host.disk.peek(HINTS, skey)
+            after = host.disk.peek(HINTS, storage_key)
             left, _, now, _ = decode_hint(after[CHECKSUM_BYTES:]) if after else NO_ROW
             obj = None
             gone: list[str] = []
-            if before is not None and intact(skey, before):
+            if before is not None and intact(storage_key, before):
                 hint_targets, _, obj, _ = decode_hint(before[CHECKSUM_BYTES:])
                 gone = [hint_target for hint_target in hint_targets if hint_target not in left]
-                if gone and not _set_aside(first, skey):
-                    own = self._deliverable(host, skey, host.disk.peek(OBJECTS, skey))
+                if gone and not _set_aside(first, storage_key):
+                    own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
                     if obj or own:
-                        self._judge(host, skey, gone, obj or own[CHECKSUM_BYTES:])
+                        self._judge(host, storage_key, gone, obj or own[CHECKSUM_BYTES:])
             if not (gone and left):  # it was written, not just delivered to some of its targets
-                self._rows.pop((host.name, skey), None)
+                self._rows.pop((host.name, storage_key), None)
             if now != obj:
-                self._since_ms[host.name, skey] = self.world.now_ms
+                self._since_ms[host.name, storage_key] = self.world.now_ms
         if touched and host.node is not None:
             self._balance(host.name, host.node)
 
-    def _judge(self, host: Host, skey: bytes, gone: list[str], owed: bytes) -> None:
-        since_ms = self._since_ms.get((host.name, skey), 0)
+    def _judge(self, host: Host, storage_key: bytes, gone: list[str], owed: bytes) -> None:
+        since_ms = self._since_ms.get((host.name, storage_key), 0)
         for hint_target in gone:
             target = self.world.hosts[hint_target]
-            if self._rerouted(host, skey, hint_target, owed):
+            if self._rerouted(host, storage_key, hint_target, owed):
                 continue
             if target.lost_ms >= since_ms or self.world.clones.serve(hint_target):
                 continue  # it may have acknowledged, and lost its disk since
-            if self._passed_on(skey, hint_target, owed):
+            if self._passed_on(storage_key, hint_target, owed):
                 continue
-            record = target.disk.peek(OBJECTS, skey)
+            record = target.disk.peek(OBJECTS, storage_key)
             why = "does not have the key"
-            if record is not None and intact(skey, record):
+            if record is not None and intact(storage_key, record):
                 why = fallen(clock_of(owed), clock_of(record[CHECKSUM_BYTES:]))
             if why:
                 self.oracle.accuse(
                     "I9",
-                    skey_key(skey),
+                    full_key_of(storage_key),
                     f"{host.name} erases its hint for {hint_target}, which {why}",
                 )
 
-    def _passed_on(self, skey: bytes, hint_target: str, owed: bytes) -> bool:
+    def _passed_on(self, storage_key: bytes, hint_target: str, owed: bytes) -> bool:
         """Return whether the hint's target is a former owner and all current owners have the data.
 
         The target may have stored the hint, handed off the partition and dropped the row while its
         acknowledgement was in flight.
         """
-        owners = self.world.table.writers(partition_of_storage_key(skey))
+        owners = self.world.table.writers(partition_of_storage_key(storage_key))
         clock = clock_of(owed)
         return hint_target not in owners and all(
-            holds(self.world, name, skey, clock) for name in owners
+            holds(self.world, name, storage_key, clock) for name in owners
         )
 
-    def _rerouted(self, host: Host, skey: bytes, hint_target: str, owed: bytes) -> bool:
+    def _rerouted(self, host: Host, storage_key: bytes, hint_target: str, owed: bytes) -> bool:
         """Return whether the target is a former owner and each current one has the data or a hint.
 
         A non-member converts its hints to rows and offers them to all owners.
@@ -415,16 +428,16 @@ class Hints(Checker):
         if host.node is None:
             return True
         cluster = host.node.cluster
-        if not cluster.belongs(host.name) and holds(world, host.name, skey, clock_of(owed)):
+        if not cluster.belongs(host.name) and holds(world, host.name, storage_key, clock_of(owed)):
             return True
-        writers = cluster.table.writers(partition_of_storage_key(skey))
+        writers = cluster.table.writers(partition_of_storage_key(storage_key))
         owners = [name for name in writers if not cluster.gone(name)]
         if hint_target in owners:
             return False
-        record = host.disk.peek(HINTS, skey)
+        record = host.disk.peek(HINTS, storage_key)
         left = decode_hint(record[CHECKSUM_BYTES:]).hint_targets if record else []
         clock = clock_of(owed)
-        return all(name in left or holds(world, name, skey, clock) for name in owners)
+        return all(name in left or holds(world, name, storage_key, clock) for name in owners)
 
     def _balance(self, name: str, node: Node) -> None:
         stats = node.stats

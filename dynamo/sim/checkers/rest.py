@@ -43,8 +43,10 @@ def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
     """Report any remaining key that has only tombstones."""
     for name in names:
         node = world.hosts[name].node
-        for skey, _ in node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ():
-            values = dvv.values_of(dvv.decode(node.replica.obj(skey))) if node else []
+        for storage_key, _ in (
+            node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ()
+        ):
+            values = dvv.values_of(dvv.decode(node.replica.obj(storage_key))) if node else []
             if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
                 kept = {
                     x: y
@@ -53,7 +55,7 @@ def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
                     for y in [host.node.tombstone_gc.view()["kept_by"]]
                     if y
                 }
-                return "I15", f"{name} still has a tombstone of {skey.hex()}, kept by {kept}"
+                return "I15", f"{name} still has a tombstone of {storage_key.hex()}, kept by {kept}"
     return "", ""
 
 
@@ -122,13 +124,13 @@ def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]
 def only_copy(hosts: Mapping[str, Host], name: str, only: bytes | None = None) -> bool:
     """Whether this disk has data for any key (or for `only`) that no other disk has."""
     mine = hosts[name].disk
-    for skey in [only] if only is not None else mine.skeys():
+    for storage_key in [only] if only is not None else mine.skeys():
         others: dvv.Clock = []
         for other, host in hosts.items():
             if other != name:
-                for obj in host.disk.held(skey):
+                for obj in host.disk.held(storage_key):
                     others = dvv.merge(others, dvv.decode(obj))
-        for obj in mine.held(skey):
+        for obj in mine.held(storage_key):
             if dvv.merge(others, dvv.decode(obj)) != others:
                 return True
     return False

@@ -93,8 +93,8 @@ def cycle(client: Client) -> Lane:
 
 
 def _unpurged(client: Client, key: bytes, versions: Versions) -> Versions:
-    skey = ring.storage_key(key, client.world.config.partitions)
-    return {a: n for a, n in versions.items() if client.world.acks.purged_up_to(skey, a) < n}
+    storage_key = ring.storage_key(key, client.world.config.partitions)
+    return {a: n for a, n in versions.items() if client.world.acks.purged_up_to(storage_key, a) < n}
 
 
 def _has_all_records(client: Client) -> bool:

@@ -209,13 +209,16 @@ class Observers:
         If most clocks go back, replicas show an expired value again, but a watch must not.
         """
         world, found = self._world, []
-        skey = ring.storage_key(key, world.config.partitions)
+        storage_key = ring.storage_key(key, world.config.partitions)
         for name in world.table.owners(ring.partition_of(key, world.config.partitions)):
-            node, record = world.hosts[name].node, world.hosts[name].disk.peek(OBJECTS, skey) or b""
+            node, record = (
+                world.hosts[name].node,
+                world.hosts[name].disk.peek(OBJECTS, storage_key) or b"",
+            )
             if (
                 node is None
-                or skey in node.replica.missing
-                or (record and not intact(skey, record))
+                or storage_key in node.replica.missing
+                or (record and not intact(storage_key, record))
             ):
                 continue
             live = node.visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))

@@ -47,16 +47,16 @@ class Losses:
         self._world.record("power lost", name, lost)
         return lost
 
-    def forget(self, name: str, space: int, skey: bytes) -> None:
+    def forget(self, name: str, space: int, storage_key: bytes) -> None:
         self._world.kill(name)
-        self._world.hosts[name].disk.forget(space, skey)
+        self._world.hosts[name].disk.forget(space, storage_key)
         self.note_loss(name)
-        self._world.record("forgotten", name, space, skey)
+        self._world.record("forgotten", name, space, storage_key)
 
-    def rot(self, name: str, space: int, skey: bytes, at: int, bits: int) -> None:
-        self._world.hosts[name].disk.rot(space, skey, at, bits)
+    def rot(self, name: str, space: int, storage_key: bytes, at: int, bits: int) -> None:
+        self._world.hosts[name].disk.rot(space, storage_key, at, bits)
         self.note_loss(name)
-        self._world.record("rotten", name, space, skey)
+        self._world.record("rotten", name, space, storage_key)
 
     def block(self, name: str, space: int, start: bytes, end: bytes | None, compacts: str) -> None:
         disk = self._world.hosts[name].disk

@@ -92,8 +92,8 @@ def _hedge_at_once(real: Real, roll: Roll) -> Real:
 def _hint_refused(real: Real, roll: Roll) -> Real:
     """An optional hint is rejected, as if the hint window had passed."""
 
-    def closed(self: Hints, hint_target: str, skey: bytes, wall_ms: int) -> bool:
-        return roll() or real(self, hint_target, skey, wall_ms)
+    def closed(self: Hints, hint_target: str, storage_key: bytes, wall_ms: int) -> bool:
+        return roll() or real(self, hint_target, storage_key, wall_ms)
 
     return closed
 

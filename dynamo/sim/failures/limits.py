@@ -55,12 +55,12 @@ class Limits:
         worst = max((len({**self._lost, **hosts}) for hosts in self._rows.values()), default=0)
         return max(worst, len(self._lost))
 
-    def may_rot(self, name: str, skey: bytes) -> bool:
+    def may_rot(self, name: str, storage_key: bytes) -> bool:
         """Return whether one key's row may be corrupted on this disk."""
-        hosts = self._rows.setdefault(skey, {})
+        hosts = self._rows.setdefault(storage_key, {})
         unseen = len({**self._lost, **hosts})
         if unseen < self._spare or (
-            self._caught_up(name) and not only_copy(self._world.hosts, name, skey)
+            self._caught_up(name) and not only_copy(self._world.hosts, name, storage_key)
         ):
             hosts[name] = None
             return True
@@ -95,19 +95,19 @@ class Limits:
         copies = min(self._world.config.n, len(self._world.hosts))
         return self._one_answers or (self._world.config.w or quorum(copies)) >= copies
 
-    def may_forget(self, name: str, space: int, skey: bytes) -> bool:
+    def may_forget(self, name: str, space: int, storage_key: bytes) -> bool:
         """Return whether a row may vanish, which requires all other replicas to hold it.
 
         If so, count it as a lost replica of the key, so that another is not corrupted as well.
         """
-        record = self._world.hosts[name].disk.peek(space, skey)
+        record = self._world.hosts[name].disk.peek(space, storage_key)
         if record is None:
             return True
         if self._one_may_do:
             return False
-        if not self._all_others_hold(name, skey, self._held(name, skey)):
+        if not self._all_others_hold(name, storage_key, self._held(name, storage_key)):
             return False
-        self._rows.setdefault(skey, {})[name] = None
+        self._rows.setdefault(storage_key, {})[name] = None
         return True
 
     def is_remembered(self, name: str, old: Snapshot) -> bool:
@@ -127,21 +127,21 @@ class Limits:
         if self._one_may_do:
             return False
         for space in (OBJECTS, HINTS):
-            for skey in dict.fromkeys((*old[space], *(key for key, _ in disk.scan(space)))):
-                now, then = disk.get(space, skey), old[space].get(skey)
+            for storage_key in dict.fromkeys((*old[space], *(key for key, _ in disk.scan(space)))):
+                now, then = disk.get(space, storage_key), old[space].get(storage_key)
                 if now == then:
                     continue
-                if self._minted_since(name, disk, space, skey, then):
+                if self._minted_since(name, disk, space, storage_key, then):
                     return False
-                if not self._all_others_hold(name, skey, self._held(name, skey)):
+                if not self._all_others_hold(name, storage_key, self._held(name, storage_key)):
                     return False
-                changed[skey] = None
-        for skey in changed:
-            self._rows.setdefault(skey, {})[name] = None
+                changed[storage_key] = None
+        for storage_key in changed:
+            self._rows.setdefault(storage_key, {})[name] = None
         return True
 
     def _minted_since(
-        self, name: str, disk: Disk, space: int, skey: bytes, then: bytes | None
+        self, name: str, disk: Disk, space: int, storage_key: bytes, then: bytes | None
     ) -> bool:
         """Whether the old row has a local actor that could reuse a dot known to other nodes."""
         node = self._world.hosts[name].node
@@ -149,28 +149,28 @@ class Limits:
             return then is not None
         if space == HINTS:
             return True  # hint actors vanish with their rows, so the issued dots are unknown
-        held = disk.get(space, skey) or b""
-        if not intact(skey, then) or (held and not intact(skey, held)):
+        held = disk.get(space, storage_key) or b""
+        if not intact(storage_key, then) or (held and not intact(storage_key, held)):
             return True  # corrupt, so likewise unknown
-        prefix = node.replica.identity.prefix(partition_of_storage_key(skey))
+        prefix = node.replica.identity.prefix(partition_of_storage_key(storage_key))
         now = dvv.decode(held[CHECKSUM_BYTES:])
         return any(
             actor.startswith(prefix) and n < dvv.counter(now, actor)
             for actor, n, _ in dvv.decode(then[CHECKSUM_BYTES:])
         )
 
-    def _held(self, name: str, skey: bytes) -> dvv.Clock:
+    def _held(self, name: str, storage_key: bytes) -> dvv.Clock:
         clock: dvv.Clock = []
-        for obj in self._world.hosts[name].disk.held(skey):
+        for obj in self._world.hosts[name].disk.held(storage_key):
             clock = dvv.merge(clock, dvv.decode(obj))
         return clock
 
-    def _all_others_hold(self, name: str, skey: bytes, clock: dvv.Clock) -> bool:
+    def _all_others_hold(self, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
         world = self._world
-        others = [x for x in world.table.owners(partition_of_storage_key(skey)) if x != name]
+        others = [x for x in world.table.owners(partition_of_storage_key(storage_key)) if x != name]
         for other in others:
-            record = world.hosts[other].disk.get(OBJECTS, skey)
-            if record is None or not intact(skey, record):
+            record = world.hosts[other].disk.get(OBJECTS, storage_key)
+            if record is None or not intact(storage_key, record):
                 return False
             theirs = dvv.decode(record[CHECKSUM_BYTES:])
             if dvv.merge(theirs, clock) != theirs:

@@ -262,8 +262,8 @@ class Nemesis:
     def _rot(self, fault: Fault) -> bool:
         world, rng = self._world, self._rng(fault)
 
-        def may_rot(name: str, space: int, skey: bytes) -> bool:
-            return self.limits.may_rot(name, skey)
+        def may_rot(name: str, space: int, storage_key: bytes) -> bool:
+            return self.limits.may_rot(name, storage_key)
 
         chosen = self._some_row(fault, may_rot)
         if chosen is None:
@@ -299,11 +299,15 @@ class Nemesis:
     ) -> tuple[int, bytes] | None:
         """Return a row of this disk that may be corrupted, or None."""
         disk, rng = self._world.hosts[fault.host].disk, self._rng(fault)
-        rows = [(space, skey) for space in (OBJECTS, HINTS) for skey, _ in disk.scan(space)]
+        rows = [
+            (space, storage_key)
+            for space in (OBJECTS, HINTS)
+            for storage_key, _ in disk.scan(space)
+        ]
         for _ in range(min(ROT_TRIES, len(rows))):
-            space, skey = rows[rng.randrange(len(rows))]
-            if may(fault.host, space, skey):
-                return space, skey
+            space, storage_key = rows[rng.randrange(len(rows))]
+            if may(fault.host, space, storage_key):
+                return space, storage_key
         return None
 
     def _arm(self, fault: Fault) -> bool:

@@ -238,15 +238,15 @@ class Disk(MemoryStore):
         """Return the total size of the stored objects."""
         return sum(map(len, self._rows[OBJECTS].values()))
 
-    def held(self, skey: bytes, synced: bool = False) -> list[bytes]:
+    def held(self, storage_key: bytes, synced: bool = False) -> list[bytes]:
         """Return a key's stored row and hint objects. With `synced`, only durable ones."""
         read = self.synced if synced and self._unsynced else self.peek
         found = []
         for space in (OBJECTS, HINTS):
-            record = read(space, skey)
-            if record is None or (self.rotten and not intact(skey, record)):
+            record = read(space, storage_key)
+            if record is None or (self.rotten and not intact(storage_key, record)):
                 continue
-            if self._damaged and self.unreadable(space, skey):
+            if self._damaged and self.unreadable(space, storage_key):
                 continue
             body = record[CHECKSUM_BYTES:]
             found.append(body if space == OBJECTS else decode_hint(body).obj)

@@ -106,14 +106,18 @@ class _Teller:
 
     def end(self) -> list[str]:
         """Describe what each node held at that time, and the outcomes of the writes mentioned."""
-        skey = ring.storage_key(self.key, self.world.config.partitions) if self.key else b""
-        lines = ["Then they held:"] if skey else []
-        rows, hints = (rows_of(self.world, skey), hints_of(self.world, skey)) if skey else ({}, {})
+        storage_key = ring.storage_key(self.key, self.world.config.partitions) if self.key else b""
+        lines = ["Then they held:"] if storage_key else []
+        rows, hints = (
+            (rows_of(self.world, storage_key), hints_of(self.world, storage_key))
+            if storage_key
+            else ({}, {})
+        )
         if self.world.broken is not None:
             _, rows, hints = self.world.broken
-        for name, obj in rows.items() if skey else ():
+        for name, obj in rows.items() if storage_key else ():
             lines.append(f"         {name:16} {self._clock(obj)}")
-        for name, (hint_targets, obj) in hints.items() if skey else ():
+        for name, (hint_targets, obj) in hints.items() if storage_key else ():
             kept = self._clock(obj) if obj else "a hint that refers to its own row"
             lines.append(f"         {name:16} for {listed(hint_targets)}: {kept}")
         writes = [self.world.oracle.writes[uid] for uid in self._met]
@@ -237,19 +241,19 @@ class _Teller:
         return f"has stored {about or 'it'}{more}"
 
     def _page(self, message: m.Keys | m.KeysAre) -> str:
-        skey = ring.storage_key(self.key, self.world.config.partitions)
+        storage_key = ring.storage_key(self.key, self.world.config.partitions)
         if isinstance(message, m.Keys):
             inside = message.arc == ring.partition_of(self.key, self.world.config.partitions)
-            inside = inside and message.start <= skey < message.end
+            inside = inside and message.start <= storage_key < message.end
             if inside:
                 self._peer_asks[message.req] = "it"
             return "syncs the partition" if inside else ""
         if message.req not in self._peer_asks:
             return ""
-        brought = [obj for other, obj in message.objs if other == skey]
+        brought = [obj for other, obj in message.objs if other == storage_key]
         if brought:
             return f"holds another row: {self._clock(brought[0])}"
-        return "wants the row" if skey in message.want else ""
+        return "wants the row" if storage_key in message.want else ""
 
     # --- describing values ----------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from functools import cache, partial
 
 from dynamo.core.antientropy.merkle_diff import LATE_MAX, WALK_TIMEOUT_MS
 from dynamo.core.base.spaces import ASIDE, OBJECTS
-from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
@@ -116,11 +116,11 @@ def _is_named_lost(world: World, key: bytes) -> bool:
 
     The row checks decide whether that loss was allowed.
     """
-    skey = ring.storage_key(key, world.config.partitions)
+    storage_key = ring.storage_key(key, world.config.partitions)
     running = [host for host in world.hosts.values() if host.node is not None]
-    return any(skey in host.node.replica.missing for host in running if host.node) and not any(
-        host.disk.peek(OBJECTS, skey) for host in running
-    )
+    return any(
+        storage_key in host.node.replica.missing for host in running if host.node
+    ) and not any(host.disk.peek(OBJECTS, storage_key) for host in running)
 
 
 def _inspect(world: World, keys: list[bytes]) -> None:
@@ -187,7 +187,7 @@ def _judge_key(
         )
         return
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
-    skey = ring.storage_key(key, world.config.partitions)
+    storage_key = ring.storage_key(key, world.config.partitions)
     views: dict[str, list[str]] = {}
     held: dict[str, None] = {}
     ends: dict[str, int] = {}  # uid -> when it expires
@@ -196,8 +196,8 @@ def _judge_key(
     if any(write.attempts > 1 for write in oracle.writes_of(key)):
         dead = dead_at(owners)
     for name in owners:
-        record = rows.get(name, {}).get(skey)
-        if record is None or not intact(skey, record):
+        record = rows.get(name, {}).get(storage_key)
+        if record is None or not intact(storage_key, record):
             continue
         values = dvv.values_of(clock_of(record[CHECKSUM_BYTES:]))
         named = [world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex()) for value in values]
@@ -221,7 +221,7 @@ def _judge_key(
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
                 found.update(dict.fromkeys(elements(payload)))
-    if any(host.disk.peek(ASIDE, skey) for host in world.hosts.values()):
+    if any(host.disk.peek(ASIDE, storage_key) for host in world.hosts.values()):
         world.mark("keys left to people")  # it is unknown which values were deleted
     else:
         oracle.at_rest(key, views, list(held))
@@ -256,15 +256,15 @@ def _judge_rows(world: World, rows: Rows) -> None:
         for partition in range(world.config.partitions)
     }
     for name, found in rows.items():
-        for skey, record in found.items():
-            key = skey_key(skey)
+        for storage_key, record in found.items():
+            key = full_key_of(storage_key)
             if key not in known:
                 oracle.accuse("I2", key, f"{name} holds a row for a key that was never written")
-            if not intact(skey, record):
+            if not intact(storage_key, record):
                 oracle.accuse(
                     "I14", key, f"the row on {name} is still corrupt at rest, after a read"
                 )
-            owners = owned[str(partition_of_storage_key(skey))]
+            owners = owned[str(partition_of_storage_key(storage_key))]
             if name in owners:
                 owners[name][key] = record
             else:

@@ -135,12 +135,12 @@ def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
     hand.put(a, "tea")
     record = bytearray(hand.record(b))
     record[-1] ^= 1
-    hand.stores[b].put(OBJECTS, hand.skey(), bytes(record))
+    hand.stores[b].put(OBJECTS, hand.storage_key(), bytes(record))
     hand.stores[b].commit()
     answer = ask_key(hand, b)
     assert (answer["corrupt"], answer["row"]) == (True, None)
-    assert hand.stores[b].get(CORRUPT, hand.skey()) is None
-    assert hand.stores[b].get(OBJECTS, hand.skey()) == bytes(record)
+    assert hand.stores[b].get(CORRUPT, hand.storage_key()) is None
+    assert hand.stores[b].get(OBJECTS, hand.storage_key()) == bytes(record)
 
 
 def test_inspection_does_not_modify_the_store() -> None:

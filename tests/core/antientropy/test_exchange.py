@@ -132,7 +132,7 @@ def test_corrupt_record_is_quarantined_and_repaired():
     store = hand.stores[a]
     good = hand.record(a)
     prefix = hand.nodes[a].replica.identity.prefix(hand.partition())
-    store.put(OBJECTS, hand.skey(), good[:-1] + b"?")
+    store.put(OBJECTS, hand.storage_key(), good[:-1] + b"?")
     store.commit()
     hand.hold = lambda src, dst, message: isinstance(message, (m.RootsAre, m.KeysAre))
     answer = hand.get(a)
@@ -223,7 +223,7 @@ def test_replica_that_finds_corruption_during_sync_is_not_a_trusted_source():
     a, b, c = hand.owners()
     hand.put(a, "v1")
     for name in (a, b):
-        hand.stores[name].put(OBJECTS, hand.skey(), hand.record(name)[:-1] + b"?")
+        hand.stores[name].put(OBJECTS, hand.storage_key(), hand.record(name)[:-1] + b"?")
         hand.stores[name].commit()
     hand.lose = lambda src, dst, message: c in (src, dst) or isinstance(message, m.Fetch)
     assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
@@ -352,7 +352,7 @@ def exchanged(hand: Hand, a: str, b: str) -> tuple[int, int]:
 
 
 def leaves_of(keys: list[str], hand: Hand) -> int:
-    return len({hand.skey(key)[:4] for key in keys})
+    return len({hand.storage_key(key)[:4] for key in keys})
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 60])
@@ -449,7 +449,7 @@ def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
     for i in range(30):
         hand.put(a, f"v{i}", key="busy", mode=m.BLIND, ms=20)
     spans = [msg.spans for src, _, msg in hand.sent if isinstance(msg, m.Keys) and src != c]
-    busy = hand.skey("busy")
+    busy = hand.storage_key("busy")
     assert spans
     assert not any(low <= busy < high for some in spans[:3] for low, high in some)
 

@@ -154,15 +154,15 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     """The scan that hits the damage must not continue a tree that includes lost rows."""
     hand, keys = filled(800, nodes=1, partitions=1)
     trees = hand.nodes["n1"].replica.trees
-    skeys = [skey for skey, _ in hand.stores["n1"].scan(OBJECTS)]
+    storage_keys = [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
     trees.start_rebuild(0)
     hand.nodes["n1"].exchange.stir()
-    while trees.rebuilding[0].at <= skeys[0]:
+    while trees.rebuilding[0].at <= storage_keys[0]:
         hand.run(1)
-    assert skeys[100] < trees.rebuilding[0].at < skeys[500]
-    hand.stores["n1"].damage(OBJECTS, skeys[100], skeys[500])
+    assert storage_keys[100] < trees.rebuilding[0].at < storage_keys[500]
+    hand.stores["n1"].damage(OBJECTS, storage_keys[100], storage_keys[500])
     settled(hand)
-    left = {skey for skey, _ in hand.stores["n1"].scan(OBJECTS)}
+    left = {storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)}
     assert trees.tree(0).rows == len(left)
     assert gaps(hand, "n1")["gone"]["keys"] == len(keys) - len(left) == 400
 
@@ -259,8 +259,8 @@ def test_retry_is_not_applied_again_after_put_ids_are_lost():
 
 def test_corrupt_key_stays_unreadable_after_its_quarantine_record_is_lost():
     hand, keys = filled(5, nodes=1)
-    store, skey = hand.stores["n1"], hand.skey(keys[0])
-    store.put(OBJECTS, skey, b"rot" + store.get(OBJECTS, skey))
+    store, storage_key = hand.stores["n1"], hand.storage_key(keys[0])
+    store.put(OBJECTS, storage_key, b"rot" + store.get(OBJECTS, storage_key))
     assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
     store.damage(CORRUPT, *ALL)
     store.compact()

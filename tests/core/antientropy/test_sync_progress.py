@@ -70,14 +70,16 @@ def test_corrupt_row_does_not_truncate_a_page():
     hand = Hand(partitions=1)
     for i in range(6):
         hand.put("n1", "v" * 200_000, key=f"k{i}", put_id=f"k{i}", ms=6)
-    skeys = sorted(hand.skey(f"k{i}") for i in range(6))
-    record = hand.stores["n1"].get(OBJECTS, skeys[3])
+    storage_keys = sorted(hand.storage_key(f"k{i}") for i in range(6))
+    record = hand.stores["n1"].get(OBJECTS, storage_keys[3])
     assert record is not None
-    hand.stores["n1"].put(OBJECTS, skeys[3], record[:-1] + b"?")
+    hand.stores["n1"].put(OBJECTS, storage_keys[3], record[:-1] + b"?")
     low, high = ring.partition_range(0)
     found, upto = read_page(hand.nodes["n1"].replica, low, high, [[low, high]], 1_000)
-    assert [skey for skey, _ in found] == [skey for skey in skeys if skey != skeys[3]]
-    assert upto > skeys[5]
+    assert [storage_key for storage_key, _ in found] == [
+        storage_key for storage_key in storage_keys if storage_key != storage_keys[3]
+    ]
+    assert upto > storage_keys[5]
 
 
 def test_replica_is_refilled_when_each_page_takes_five_seconds():

@@ -26,13 +26,13 @@ def test_full_key_round_trip_and_validation():
 def test_partition_is_a_contiguous_range_of_storage_keys(partitions):
     for i in range(300):
         full = ring.full_key(b"b", str(i).encode())
-        skey = ring.storage_key(full, partitions)
+        storage_key = ring.storage_key(full, partitions)
         partition = ring.partition_of(full, partitions)
         start, end = ring.partition_range(partition)
-        assert start <= skey < end
-        assert int.from_bytes(skey[:2], "big") == partition < partitions
-        assert int.from_bytes(skey[2:4], "big") < ring.LEAVES
-        assert skey[4:] == full
+        assert start <= storage_key < end
+        assert int.from_bytes(storage_key[:2], "big") == partition < partitions
+        assert int.from_bytes(storage_key[2:4], "big") < ring.LEAVES
+        assert storage_key[4:] == full
 
 
 def test_keys_spread_evenly_over_partitions():

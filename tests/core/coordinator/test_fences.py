@@ -83,7 +83,7 @@ class Still(Hand):
         return [msg for to, msg in answers if to == src and type(msg) in kinds]
 
     def replicate(self, register: Ownership, req: int = 7, durable: int = 0, hint_target: str = ""):
-        obj = self.stores[self.a].get(OBJECTS, self.skey())[8:]
+        obj = self.stores[self.a].get(OBJECTS, self.storage_key())[8:]
         ver, phase = register[:2]
         return m.Replicate(req, 500, self.full(), ver, phase, hint_target, 1, durable, b"", [], obj)
 
@@ -648,7 +648,7 @@ def test_put_with_all_replicas_down_is_hinted_for_both_lists():
     hand.run(600)
     answer = hand.put(hand.rest[0], "v")
     assert ok(answer)
-    assert hand.nodes[hand.rest[0]].hints.row(hand.skey()).hint_targets == sorted(
+    assert hand.nodes[hand.rest[0]].hints.row(hand.storage_key()).hint_targets == sorted(
         [hand.a, hand.b, hand.c, hand.d]
     )
     assert hand.get(hand.rest[0], r=1).values, "a sloppy read finds the hint"

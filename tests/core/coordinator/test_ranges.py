@@ -65,7 +65,7 @@ def test_an_unsynced_replica_is_replaced_at_once():
 def test_a_corrupt_row_is_listed_even_without_an_intact_replica():
     hand = filled()
     for store in hand.stores.values():
-        store.put(OBJECTS, hand.skey("b"), b"corrupt record")
+        store.put(OBJECTS, hand.storage_key("b"), b"corrupt record")
         store.commit()
     hand.range("n1", ms=1_000)
     assert listed(hand.range("n1")) == "abcd"

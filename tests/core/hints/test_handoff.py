@@ -121,9 +121,9 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
 
     deliver = HintDelivery._deliver
 
-    def erase_on_send(self, hint_target, skey, now_ms):
-        size = deliver(self, hint_target, skey, now_ms)
-        self._hints.mark_delivered(hint_target, skey, self._hints.row(skey))
+    def erase_on_send(self, hint_target, storage_key, now_ms):
+        size = deliver(self, hint_target, storage_key, now_ms)
+        self._hints.mark_delivered(hint_target, storage_key, self._hints.row(storage_key))
         return size
 
     monkeypatch.setattr(HintDelivery, "_deliver", erase_on_send)
@@ -176,8 +176,10 @@ def test_hint_updated_during_delivery_is_sent_again():
         (src, dst) == (hint_target, spare) and (isinstance(message, m.ReplicateOk))
     )
     hand.run(150)
-    skey = hand.skey()
-    hand.nodes[spare].hints.add(skey, hint_target, hand.nodes[a].replica.obj(skey), True, 0)
+    storage_key = hand.storage_key()
+    hand.nodes[spare].hints.add(
+        storage_key, hint_target, hand.nodes[a].replica.obj(storage_key), True, 0
+    )
     hand.lose = lambda src, dst, message: (src, dst) == (a, hint_target)
     hand.put(a, "v2", ms=170)
     hand.release()
@@ -262,15 +264,15 @@ def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
 def test_the_window_counts_from_the_oldest_undelivered_hint():
     hand, hint_target, spare = away(hint_window_ms=100)
     hints = hand.nodes[spare].hints
-    skeys = [hand.skey(f"x{i}") for i in range(3)]
+    storage_keys = [hand.storage_key(f"x{i}") for i in range(3)]
     obj = b"\x91\x93\xc4\x0cAAAAAAAAAAAA\x01\x90"
-    assert hints.add(skeys[0], hint_target, obj, False, 1000)
-    assert hints.add(skeys[1], hint_target, obj, False, 1100)
-    assert not hints.add(skeys[2], hint_target, obj, False, 1101)
-    assert hints.add(skeys[0], hint_target, obj, False, 9999), (
+    assert hints.add(storage_keys[0], hint_target, obj, False, 1000)
+    assert hints.add(storage_keys[1], hint_target, obj, False, 1100)
+    assert not hints.add(storage_keys[2], hint_target, obj, False, 1101)
+    assert hints.add(storage_keys[0], hint_target, obj, False, 9999), (
         "merging into an existing hint adds no row"
     )
-    assert hints.add(skeys[2], hint_target, obj, True, 9999), (
+    assert hints.add(storage_keys[2], hint_target, obj, True, 9999), (
         "a hint needed for W is kept at any age"
     )
 
@@ -520,7 +522,7 @@ def test_hint_marker_for_a_corrupt_row_is_left_to_anti_entropy():
     hand.put(a, "v1")
     assert hand.nodes[a].hints.counts() == {c: 1}
     record = hand.record(a)
-    hand.stores[a].put(OBJECTS, hand.skey(), record[:-1] + b"?")
+    hand.stores[a].put(OBJECTS, hand.storage_key(), record[:-1] + b"?")
     hand.stores[a].commit()
     hand.sent.clear()
     hand.start(c)
@@ -539,7 +541,7 @@ def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
     hand.run(500)
     hand.put(a, "v2", mode=m.CAUSAL, context=seen)
     node = hand.nodes[a]
-    assert node.hints.row(hand.skey()).superseded == (value_id("v1"),)
+    assert node.hints.row(hand.storage_key()).superseded == (value_id("v1"),)
     del node.replica.superseded_ids[value_id("v1")]
     hand.sent.clear()
     hand.start(c)
@@ -561,13 +563,15 @@ def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
     hand.put(a, "v1")
     node = hand.nodes[spare]
     assert node.hints.counts() == {hint_target: 1}
-    partition, skey = hand.partition(), hand.skey()
-    old = node.replica.obj(skey)
+    partition, storage_key = hand.partition(), hand.storage_key()
+    old = node.replica.obj(storage_key)
     value = (b"%16d" % 2, 0, 0, 0, b"v2")
-    clock = dvv.decode(hand.nodes[a].replica.obj(skey))
-    _, obj, *_, gone = node.replica.put(partition, skey, old, clock, dvv.context_of(clock), value)
+    clock = dvv.decode(hand.nodes[a].replica.obj(storage_key))
+    _, obj, *_, gone = node.replica.put(
+        partition, storage_key, old, clock, dvv.context_of(clock), value
+    )
     assert gone
-    node.hints.add_own(skey, hint_target, 0, gone)
+    node.hints.add_own(storage_key, hint_target, 0, gone)
     hand.start(hint_target)
     hand.run(20)
     assert hand.values(hint_target) == ["v2"]
@@ -582,11 +586,14 @@ def test_hint_added_to_a_marker_includes_the_local_row():
     hand.put(a, "v1")
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.put(b, "v2", w=1, mode=m.BLIND)
-    hints, skey = hand.nodes[a].hints, hand.skey()
+    hints, storage_key = hand.nodes[a].hints, hand.storage_key()
     assert hints.counts() == {c: 1}
-    assert hints.peek(skey) == b"", "the hint is only a marker"
-    assert hints.add(skey, c, hand.nodes[b].replica.obj(skey), True, 0)
-    assert sorted(v[4] for v in dvv.values_of(dvv.decode(hints.peek(skey)))) == [b"v1", b"v2"]
+    assert hints.peek(storage_key) == b"", "the hint is only a marker"
+    assert hints.add(storage_key, c, hand.nodes[b].replica.obj(storage_key), True, 0)
+    assert sorted(v[4] for v in dvv.values_of(dvv.decode(hints.peek(storage_key)))) == [
+        b"v1",
+        b"v2",
+    ]
 
 
 def test_fallback_that_becomes_a_replica_applies_its_hint_locally(to_reroute):
@@ -640,11 +647,11 @@ def test_hints_are_rerouted_after_a_restart(to_reroute):
 def test_rerouting_is_bounded_per_step(to_reroute):
     hand, hint_target, spare, other = to_reroute
     hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
-    obj = hints.peek(hand.skey())
+    obj = hints.peek(hand.storage_key())
     keys = [f"x{i}" for i in range(3_000)]
     keys = [key for key in keys if hand.partition(key) == hand.partition()][: 3 * REROUTE_ROWS]
     for key in keys:
-        hints.add(hand.skey(key), hint_target, obj, True, 0)
+        hints.add(hand.storage_key(key), hint_target, obj, True, 0)
     hand.hold = lambda src, dst, message: src == spare
     give(hand, (other,))
     counts = []
@@ -665,10 +672,10 @@ def test_rerouting_is_bounded_per_step(to_reroute):
 def test_corrupt_hint_does_not_block_rerouting(to_reroute):
     hand, hint_target, spare, other = to_reroute
     hints, store = hand.nodes[spare].hints, hand.stores[spare]
-    obj = hints.peek(hand.skey())
+    obj = hints.peek(hand.storage_key())
     key = next(f"x{i}" for i in range(99) if hand.partition(f"x{i}") == hand.partition())
-    hints.add(hand.skey(key), hint_target, obj, True, 0)
-    store.put(HINTS, hand.skey(), store.get(HINTS, hand.skey())[:-1] + b"?")
+    hints.add(hand.storage_key(key), hint_target, obj, True, 0)
+    store.put(HINTS, hand.storage_key(), store.get(HINTS, hand.storage_key())[:-1] + b"?")
     store.commit()
     give(hand, (other,))
     hand.run(20)

@@ -79,14 +79,16 @@ class Ring(Hand):
         mine = replica.rows(*ring.partition_range(partition), 10_000)
         for owner in self.nodes[name].table.writers(partition):
             assert owner in self.nodes, f"O1: {name} drops what {owner} has not confirmed"
-            for skey, record in mine:
-                held = dvv.decode((self.stores[owner].get(OBJECTS, skey) or b"")[CHECKSUM_BYTES:])
+            for storage_key, record in mine:
+                held = dvv.decode(
+                    (self.stores[owner].get(OBJECTS, storage_key) or b"")[CHECKSUM_BYTES:]
+                )
                 merged = dvv.merge(held, dvv.decode(record[CHECKSUM_BYTES:]))
                 assert merged == held, f"O1: {owner} lacks what {name} drops"
 
     def rows(self, name: str) -> dict[bytes, bytes]:
         found = self.stores[name].scan(OBJECTS)
-        return {skey: record[CHECKSUM_BYTES:] for skey, record in found}
+        return {storage_key: record[CHECKSUM_BYTES:] for storage_key, record in found}
 
     def fill(self, keys: int = 10, via: str = "n1", value: str = "v") -> list[str]:
         names = [f"{value}{i}" for i in range(keys)]
@@ -99,11 +101,12 @@ class Ring(Hand):
 
     def holders(self, keys: list[str]) -> list[str]:
         """Return the nodes that hold all of these keys."""
-        skeys = [self.skey(key) for key in keys]
+        storage_keys = [self.storage_key(key) for key in keys]
         return [
             name
             for name in self.names
-            if name in self.nodes and all(skey in self.rows(name) for skey in skeys)
+            if name in self.nodes
+            and all(storage_key in self.rows(name) for storage_key in storage_keys)
         ]
 
     def why(self, name: str) -> str:
@@ -390,7 +393,7 @@ def test_handover_restores_a_row_that_is_corrupt_on_the_replicas(hand):
     keys = hand.fill(5)
     for name in ("n2", "n3"):
         store = hand.stores[name]
-        store.put(OBJECTS, hand.skey(keys[2]), hand.record(name, keys[2])[:-1] + b"?")
+        store.put(OBJECTS, hand.storage_key(keys[2]), hand.record(name, keys[2])[:-1] + b"?")
         store.commit()
     hand.give("n2", "n3")
     hand.run(60)
@@ -424,7 +427,7 @@ def test_rows_are_kept_until_the_partitions_hints_are_delivered(hand):
     hand.kill("n6")
     hand.run(400)
     hand.give(*NEW)
-    hand.nodes["n1"].hints.add_own(hand.skey("v1"), "n6", 0)
+    hand.nodes["n1"].hints.add_own(hand.storage_key("v1"), "n6", 0)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.run(20)
     hand.start("n6")
@@ -463,9 +466,9 @@ def test_removed_node_hands_over_its_rows(hand):
     hand.fill(3)
     hand.isolate("n1")
     hand.run(400)
-    skey = hand.skey("only here")
+    storage_key = hand.storage_key("only here")
     value = (b"another put.....", 0, 0, 0, b"acknowledged")
-    hand.nodes["n1"].replica.merge(0, skey, dvv.encode(dvv.put([], {}, b"A" * 12, value)[0]))
+    hand.nodes["n1"].replica.merge(0, storage_key, dvv.encode(dvv.put([], {}, b"A" * 12, value)[0]))
     hand.give("n2", "n3", "n4")
     hand.wish("n1", REMOVED, FORCED)
     hand.heal()
@@ -501,7 +504,7 @@ def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
     """O5: replicas refuse the rows, and the node purges them once it learns of the removal."""
     hand.fill(3)
     hand.nodes["n1"].hints.add(
-        hand.skey("h"), "n6", hand.nodes["n1"].replica.obj(hand.skey("v1")), True, 0
+        hand.storage_key("h"), "n6", hand.nodes["n1"].replica.obj(hand.storage_key("v1")), True, 0
     )
     hand.give("n4", "n5", "n6")
     hand.wish("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
@@ -525,7 +528,7 @@ def test_offer_from_an_unknown_node_is_ignored(hand):
         (
             "somebody",
             "n1",
-            m.Offer(7, 1000, 0, *hand.register[:2], [], [[hand.skey(), b"x"]], 0, 0, []),
+            m.Offer(7, 1000, 0, *hand.register[:2], [], [[hand.storage_key(), b"x"]], 0, 0, []),
         )
     )
     hand.run(3)
@@ -539,7 +542,7 @@ def test_removed_node_hands_over_its_hints_as_rows(hand):
     hand.run(100)
     value = (b"another put.....", 0, 0, 0, b"hinted")
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
-    hand.nodes["n6"].hints.add(hand.skey("h"), "n1", obj, True, 0)
+    hand.nodes["n6"].hints.add(hand.storage_key("h"), "n1", obj, True, 0)
     hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
     hand.wish("n6", REMOVED, FORCED)
     hand.run(100)
@@ -554,7 +557,7 @@ def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     keys = hand.fill(3)
     hand.kill("n3")
     hand.run(400)
-    hand.nodes["n1"].hints.add_own(hand.skey("v1"), "n3", 0)
+    hand.nodes["n1"].hints.add_own(hand.storage_key("v1"), "n3", 0)
     hand.wish("n1", LEAVING)
     hand.run(300)
     assert hand.nodes["n1"].cluster.status("n1") == LEAVING
@@ -701,7 +704,7 @@ def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
     hand.give("n4", "n5", partition_ids=tuple(range(12, 16)))
     hand.run(400)
     assert {entry["arc"] for entry in hand.nodes["n1"].row_handover.view()} <= set(range(12))
-    left = {skey[1] for skey in hand.rows("n1")}
+    left = {storage_key[1] for storage_key in hand.rows("n1")}
     assert left
     assert left <= set(range(12))
 

@@ -17,26 +17,26 @@ def history(seed: int) -> list[Any]:
     """Return every state of a key under changing coordinators, stale contexts and lost messages."""
     hand, rng = Hand(3), random.Random(seed)
     replicas = [node.replica for node in hand.nodes.values()]
-    partition, skey = hand.partition(), hand.skey()
+    partition, storage_key = hand.partition(), hand.storage_key()
     contexts: list[dvv.Context] = []
     states = []
     for number in range(100):
         replica = rng.choice(replicas)
         if rng.random() < 0.03:
             replica.identity.retire(partition, "test")
-        record = replica.record(skey)
+        record = replica.record(storage_key)
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         contexts.append(dvv.context_of(clock))
         context = contexts[-1] if rng.random() < 0.8 else rng.choice(contexts)
         value = (b"%16d" % number, 0, 0, 0, b"v")
         _, obj, actor, n, gone = replica.put(
-            partition, skey, record, clock, context, value, None, True
+            partition, storage_key, record, clock, context, value, None, True
         )
         for other in replicas:
             if other is not replica and rng.random() < 0.8:
-                other.accept(partition, skey, obj, rng.choice([gone, []]), actor)
+                other.accept(partition, storage_key, obj, rng.choice([gone, []]), actor)
         states.append(
-            (actor, n, gone, [(x.record(skey), sorted(x.superseded_ids)) for x in replicas])
+            (actor, n, gone, [(x.record(storage_key), sorted(x.superseded_ids)) for x in replicas])
         )
     return states
 

@@ -26,18 +26,18 @@ KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in ra
 
 def summed(rows: dict[bytes, int]) -> MerkleTrees:
     trees = MerkleTrees()
-    for skey, checksum in rows.items():
-        trees.change(skey, checksum, 1)
+    for storage_key, checksum in rows.items():
+        trees.change(storage_key, checksum, 1)
     return trees
 
 
-def follow(trees: MerkleTrees, rows: dict[bytes, int], skey: bytes, checksum: int) -> None:
+def follow(trees: MerkleTrees, rows: dict[bytes, int], storage_key: bytes, checksum: int) -> None:
     """Write, overwrite or delete (`checksum` 0) a row, in both the store and its tree."""
-    old = rows.pop(skey, 0)
+    old = rows.pop(storage_key, 0)
     if checksum:
-        rows[skey] = checksum
+        rows[storage_key] = checksum
     if old or checksum:
-        trees.change(skey, old ^ checksum, bool(checksum) - bool(old))
+        trees.change(storage_key, old ^ checksum, bool(checksum) - bool(old))
 
 
 CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size=60)
@@ -47,8 +47,8 @@ CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size
 def test_equal_rows_give_equal_trees_regardless_of_history(changes):
     """M1, riak_core#828: an emptied leaf must equal a leaf that was never used."""
     trees, rows = MerkleTrees(), {}
-    for skey, checksum in changes:
-        follow(trees, rows, skey, checksum)
+    for storage_key, checksum in changes:
+        follow(trees, rows, storage_key, checksum)
     fresh = summed(rows)
     assert trees.pack() == fresh.pack()
     assert trees.roots() == fresh.roots()
@@ -63,8 +63,8 @@ def test_equal_rows_give_equal_trees_regardless_of_history(changes):
 def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_rows, wrong):
     """Changes to rows that the scan has already passed are applied to the new tree."""
     trees, rows = MerkleTrees(), {}
-    for skey, checksum in before:
-        follow(trees, rows, skey, checksum)
+    for storage_key, checksum in before:
+        follow(trees, rows, storage_key, checksum)
     for partition in range(PARTITIONS):
         (trees.forget if wrong else trees.start_rebuild)(partition)
     left = iter(meanwhile)
@@ -75,15 +75,15 @@ def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_row
         assert trees.known(partition) != wrong
         at = page[-1][0] + b"\0" if len(page) == slice_rows else b""
         assert trees.rebuild_slice(partition, page, at) in ((None,) if wrong or at else (True,))
-        for skey, checksum in [change for change, _ in zip(left, range(2), strict=False)]:
-            follow(trees, rows, skey, checksum)
+        for storage_key, checksum in [change for change, _ in zip(left, range(2), strict=False)]:
+            follow(trees, rows, storage_key, checksum)
     assert not trees.unknown
     assert trees.pack() == summed(rows).pack()
 
 
 def test_each_tree_level_is_the_xor_of_the_level_below():
     rng = random.Random(1)
-    trees = summed({skey: rng.getrandbits(64) for skey in KEYS})
+    trees = summed({storage_key: rng.getrandbits(64) for storage_key in KEYS})
     tree = trees.tree(2)
     parents = array("Q", tree.parents())
     total = 0
@@ -100,22 +100,30 @@ def test_each_tree_level_is_the_xor_of_the_level_below():
 
 def test_cached_parent_hashes_follow_later_changes():
     rng = random.Random(2)
-    rows = {skey: rng.getrandbits(64) for skey in KEYS}
+    rows = {storage_key: rng.getrandbits(64) for storage_key in KEYS}
     asked, fresh = summed(rows), summed(rows)
     asked.tree(2).parents()
     for trees in (asked, fresh):
-        for number, skey in enumerate([skey for skey in KEYS if skey[:2] == b"\0\2"]):
-            trees.change(skey, rows[skey] if number % 2 else 77, -1 if number % 2 else 0)
+        for number, storage_key in enumerate(
+            [storage_key for storage_key in KEYS if storage_key[:2] == b"\0\2"]
+        ):
+            trees.change(
+                storage_key, rows[storage_key] if number % 2 else 77, -1 if number % 2 else 0
+            )
     assert asked.tree(2).parents() == fresh.tree(2).parents()
 
 
 def test_recount_detects_and_repairs_a_wrong_tree():
-    rows = {skey: 7 + i for i, skey in enumerate(KEYS)}
+    rows = {storage_key: 7 + i for i, storage_key in enumerate(KEYS)}
     trees = summed(rows)
     trees.change(KEYS[0], 1, 0)
     partition = KEYS[0][0] << 8 | KEYS[0][1]
     trees.start_rebuild(partition)
-    mine = [(skey, checksum) for skey, checksum in rows.items() if skey[:2] == KEYS[0][:2]]
+    mine = [
+        (storage_key, checksum)
+        for storage_key, checksum in rows.items()
+        if storage_key[:2] == KEYS[0][:2]
+    ]
     assert trees.rebuild_slice(partition, mine, b"") is False
     assert trees.pack() == summed(rows).pack()
 

@@ -12,9 +12,9 @@ QUIET = frozenset((m.Roots, m.Keys))
 
 def rot(hand: Hand, name: str, key: str, space: int = OBJECTS) -> bytes:
     """Flip a bit of a stored record. Return the original record."""
-    store, skey = hand.stores[name], hand.skey(key)
-    good = store.get(space, skey)
-    store.put(space, skey, good[:-1] + bytes([good[-1] ^ 1]))
+    store, storage_key = hand.stores[name], hand.storage_key(key)
+    good = store.get(space, storage_key)
+    store.put(space, storage_key, good[:-1] + bytes([good[-1] ^ 1]))
     store.commit()
     return good
 
@@ -112,9 +112,9 @@ def test_key_corrupt_on_all_replicas_fails_reads_until_rewritten():
     assert isinstance(answer, m.Failed)
     assert hand.read(hand.owners(keys[1])[0], key=keys[1]) == [f"v-{keys[1]}"]
     for name in hand.owners(key):
-        assert list(hand.nodes[name].replica.missing) == [hand.skey(key)]
+        assert list(hand.nodes[name].replica.missing) == [hand.storage_key(key)]
         hand.kill(name)
-        assert list(hand.start(name).replica.missing) == [hand.skey(key)], (
+        assert list(hand.start(name).replica.missing) == [hand.storage_key(key)], (
             "the loss is remembered after a restart"
         )
     hand.run(20)

@@ -223,16 +223,18 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     store = hand.stores["n1"]
     hand.put(hand.owners()[0], "v")
     obj = hand.record(hand.owners()[0])[8:]
-    skey = ring.storage_key(hand.full("other"), hand.config.partitions)
-    hint = encode_record(skey, msgspec.msgpack.encode(HintRow(["n2"], 1, obj)))
-    store.put(ASIDE, skey, hint)
+    storage_key = ring.storage_key(hand.full("other"), hand.config.partitions)
+    hint = encode_record(storage_key, msgspec.msgpack.encode(HintRow(["n2"], 1, obj)))
+    store.put(ASIDE, storage_key, hint)
     store.commit()
     hand.kill("n1")
     hand.start("n1")
     hand.run(200)
     (row,) = hand.nodes["n1"].aside.page("")["rows"]
     assert row["key"] == hand.full("other").hex()
-    assert not quarantine_row(store, skey, encode_record(skey, obj)), "only one row is kept per key"
+    assert not quarantine_row(store, storage_key, encode_record(storage_key, obj)), (
+        "only one row is kept per key"
+    )
 
 
 def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(

@@ -261,7 +261,7 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     hand.settle()
     assert [hand.read(name) for name in hand.owners()] == [[], [], []]
     assert hand.read(second, "k2") == ["kept"]
-    aside = hand.stores[second].get(ASIDE, hand.skey())
+    aside = hand.stores[second].get(ASIDE, hand.storage_key())
     assert aside is not None, "an operator can still inspect the row"
     assert b"v" in aside[CHECKSUM_BYTES:]
 
@@ -274,13 +274,13 @@ def test_rows_revived_by_storage_repair_stay_deleted(restarts: int):
     hand.put(first, "v")
     hand.run(50)
     store = hand.stores[second]
-    row = store.get(OBJECTS, hand.skey())
+    row = store.get(OBJECTS, hand.storage_key())
     delete(hand)
     assert is_collected(hand)
     hand.put(first, "kept", key="k2")
     hand.run(50)
     hand.kill(second)
-    store.put(OBJECTS, hand.skey(), row)
+    store.put(OBJECTS, hand.storage_key(), row)
     store.commit()
     store.unclean = store.undeleted = True
     for _ in range(restarts):
