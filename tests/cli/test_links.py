@@ -31,7 +31,7 @@ from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
 from dynamo.server.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 Out = pytest.CaptureFixture[str]
 
@@ -108,7 +108,7 @@ def test_event_loop_lag_is_the_75th_percentile() -> None:
 
 
 def test_real_nodes_measure_each_other() -> None:
-    hand = Hand(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
+    hand = ManualRing(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
     hand.hold = lambda src, dst, message: dst == "n3" and isinstance(message, (m.Ping, m.Pong))
     for _ in range(400):  # probe traffic to n3 is delayed by up to 31 ms
         hand.run(31)

@@ -12,7 +12,7 @@ from dynamo.client.calls.responses import merge_crdt_siblings
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import VALUE_EXPIRES_MS
 from dynamo.core.values import convergent as cv
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_discarding_many_elements_is_linear_and_uses_python_equality(kv):
 
 
 def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
-    hand = Hand(3, value_bytes_max=1000)
+    hand = ManualRing(3, value_bytes_max=1000)
     a, b, c = hand.owners()
     hand.isolate(a)
     for node in (a, b):

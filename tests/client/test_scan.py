@@ -22,13 +22,13 @@ from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
-from tests.support.hand import Hand, value_id
+from tests.support.hand import ManualRing, value_id
 
 # --- one page from one node ---------------------------------------------------------------------
 
 
 def ask(
-    hand: Hand, via: str, partition: int, *, match: bytes = b"", start: bytes = b"",
+    hand: ManualRing, via: str, partition: int, *, match: bytes = b"", start: bytes = b"",
     limit: int = 100, ver: int = 1, timeout_ms: int = 1_000, ms: int = 2,
 ) -> m.Message | None:  # fmt: skip
     hand._req += 1
@@ -36,7 +36,7 @@ def ask(
     return hand._ask(via, message, ms)
 
 
-def page(hand: Hand, via: str, partition: int, **options) -> tuple[list[str], bytes, int]:
+def page(hand: ManualRing, via: str, partition: int, **options) -> tuple[list[str], bytes, int]:
     """Return a page's keys without their bucket, its continuation, and whether it counts for a
     quorum.
     """
@@ -47,15 +47,15 @@ def page(hand: Hand, via: str, partition: int, **options) -> tuple[list[str], by
     return [ring.split_key(key)[1].decode() for key in keys], upto, min(stamp, 1)
 
 
-def filled(count: int = 40, **config) -> Hand:
-    hand = Hand(**config)
+def filled(count: int = 40, **config) -> ManualRing:
+    hand = ManualRing(**config)
     for i in range(count):
         hand.put("n1", f"v{i}", key=f"k{i}", ms=3)
     hand.run(10)
     return hand
 
 
-def keys_of(hand: Hand, partition: int, count: int = 40) -> list[str]:
+def keys_of(hand: ManualRing, partition: int, count: int = 40) -> list[str]:
     """Return the keys of a partition in storage order."""
     keys = [f"k{i}" for i in range(count) if hand.partition(f"k{i}") == partition]
     return sorted(keys, key=hand.storage_key)
@@ -97,7 +97,7 @@ def test_filtered_rows_count_toward_the_page_limit():
 
 
 def test_tombstones_and_expired_values_are_left_out():
-    hand = Hand()
+    hand = ManualRing()
     hand.put("n1", "v1")
     assert page(hand, "n1", hand.partition())[0] == ["k"]
     hand.delete("n1", "gone")
@@ -109,7 +109,7 @@ def test_tombstones_and_expired_values_are_left_out():
 
 
 def test_value_concurrent_with_a_tombstone_is_listed():
-    hand = Hand()
+    hand = ManualRing()
     context = hand.context("n1")
     hand.put("n1", "v1", mode=m.BLIND)
     hand.delete("n1", "gone", mode=m.CAUSAL, context=context)
@@ -118,7 +118,7 @@ def test_value_concurrent_with_a_tombstone_is_listed():
 
 def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
     """R4: a fallback node's page is no evidence that other keys are absent."""
-    hand = Hand(nodes=4, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=4, exchange_ms=1_000_000)
     hint_target = hand.owners()[2]
     spare = next(name for name in hand.names if name not in hand.owners())
     hand.kill(hint_target)
@@ -129,7 +129,7 @@ def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
 
 
 def test_replica_that_also_holds_a_hint_lists_the_key_once():
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     hint_target = hand.owners()[2]
     hand.kill(hint_target)
     hand.run(500)
@@ -143,7 +143,7 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     """The object row is a tombstone and the hint row has a value. A split between them lost the
     key.
     """
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     owner = hand.owners()[0]
     hand.put(owner, "v1")
     hand.delete(owner, "gone")
@@ -236,9 +236,9 @@ def test_page_is_stamped_with_the_ownership_version():
     assert ask(hand, a, partition).stamp == 0, "an owner no more"
 
 
-def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand, int]:
+def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[ManualRing, int]:
     """Return one node with an average of `rows` rows in each of two partitions."""
-    hand = Hand(nodes=1, partitions=2)
+    hand = ManualRing(nodes=1, partitions=2)
     store, node = hand.stores["n1"], hand.nodes["n1"]
     for i in range(2 * rows):
         full = ring.full_key(b"default", b"%0*d" % (key_bytes, i))
@@ -319,10 +319,16 @@ def test_expired_page_requests_are_dropped():
 
 
 class Walker:
-    """Runs a walk's operations on the nodes of a `Hand`. Dead nodes do not respond."""
+    """Runs a walk's operations on the nodes of a `ManualRing`. Dead nodes do not respond."""
 
     def __init__(
-        self, hand: Hand, level: int = 0, after=None, match: bytes = b"", partial=False, **options
+        self,
+        hand: ManualRing,
+        level: int = 0,
+        after=None,
+        match: bytes = b"",
+        partial=False,
+        **options,
     ):
         self.hand = hand
         self.asked: list[tuple[str, Op]] = []
@@ -387,9 +393,9 @@ class Walker:
 
 
 @pytest.fixture
-def hand(monkeypatch) -> Hand:
+def hand(monkeypatch) -> ManualRing:
     monkeypatch.setattr(
-        Hand,
+        ManualRing,
         "owners_of",
         lambda self, full: next(iter(self.nodes.values())).table.owners(
             ring.partition_of(full, self.config.partitions)
@@ -410,7 +416,7 @@ def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(hand):
 
 
 def test_walk_of_an_empty_ring_completes():
-    walker = Walker(Hand())
+    walker = Walker(ManualRing())
     assert walker.all() == []
     assert walker.walk.complete
     assert walker.walk.share == 1.0
@@ -485,7 +491,7 @@ def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
     table = hand.nodes["n1"].table
     gone = table.owners(0)
     left = [name for name in hand.names if name not in gone]
-    monkeypatch.setattr(Hand, "owners_of", lambda self, full: left, raising=False)
+    monkeypatch.setattr(ManualRing, "owners_of", lambda self, full: left, raising=False)
     held = [
         partition for partition in range(table.partitions) if {*table.owners(partition)} - {*gone}
     ]
@@ -725,8 +731,8 @@ def test_cursor_for_a_different_partition_count_is_rejected(hand):
 
 
 def test_read_ahead_is_bounded_by_bytes():
-    hand = Hand()
-    Hand.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]
+    hand = ManualRing()
+    ManualRing.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]
     try:
         for i in range(60):
             hand.put("n1", "x" * 1_000_000, key=f"k{i}", put_id=f"p{i}", ms=3)
@@ -735,7 +741,7 @@ def test_read_ahead_is_bounded_by_bytes():
         while not walker.walk.complete:
             sizes.append(len(walker.fetch()))
     finally:
-        del Hand.owners_of  # type: ignore[attr-defined]
+        del ManualRing.owners_of  # type: ignore[attr-defined]
     assert sum(sizes) == 60
     assert max(sizes) <= 16, sizes
     assert max(sizes[2:]) <= 8, "8 MiB of values at a time, once their size is known"

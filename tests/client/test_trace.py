@@ -9,7 +9,7 @@ import pytest
 import dynamo
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeAsyncClient, Ring
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def steps(trace: dynamo.Trace | None) -> list[str]:
@@ -70,7 +70,7 @@ def test_auto_put_over_unread_values_takes_two_round_trips() -> None:
 def test_trace_names_stale_replicas_and_shows_synchronous_read_repair(
     first: bool,
 ) -> None:
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
     hand.put(a, "v1")

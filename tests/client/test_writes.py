@@ -18,7 +18,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 Connect = Callable[..., dynamo.Client]
 
@@ -310,7 +310,7 @@ def test_concurrent_modify_calls_all_apply(simulated: Any, conflicts: str) -> No
 # --- delayed frames -------------------------------------------------------------------------------
 
 
-def values(hand: Hand, node: str) -> list[bytes]:
+def values(hand: ManualRing, node: str) -> list[bytes]:
     return [value[1] for value in hand.get(node).values]
 
 
@@ -318,7 +318,7 @@ def test_delayed_put_round_does_not_overwrite_later_writes() -> None:
     """One node rejects a put because x exists, and a slow node stores it. A client reads both
     values and writes w. Then the put's next round arrives, with the context of x.
     """
-    hand = Hand()
+    hand = ManualRing()
     slow, quick, _ = hand.owners()
     hand.put(quick, "x")
     refused = hand.put(quick, "v", again=False)
@@ -331,7 +331,7 @@ def test_delayed_put_round_does_not_overwrite_later_writes() -> None:
 
 
 def test_delayed_first_put_frame_stores_nothing() -> None:
-    hand = Hand()
+    hand = ManualRing()
     a, b, _ = hand.owners()
     hand.put(a, "1")
     for value in ("2", "3"):

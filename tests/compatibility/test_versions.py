@@ -23,7 +23,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import items
 from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.release1 import FRAMES
 
 STORES = Path(__file__).with_name("version1.json")
@@ -101,7 +101,7 @@ def test_frame_encoding_is_unchanged():
 
 def test_frames_of_the_first_release_decode_without_loss():
     """The defaults of fields added since then preserve the meaning of these frames."""
-    hand, kinds = Hand(4), frozenset(m.KINDS.values())
+    hand, kinds = ManualRing(4), frozenset(m.KINDS.values())
     recorded = {name: bytes.fromhex(text) for name, text in json.loads(FRAMES.read_text()).items()}
     assert len(recorded) > 35
     for name, frame in recorded.items():
@@ -117,7 +117,7 @@ def test_frames_of_the_first_release_decode_without_loss():
 
 
 def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
-    hand = Hand(4)
+    hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     record = cluster.records["n4"]._replace(incarnation=7, host="elsewhere")
     assert cluster.take_all([("n/n4", (*record, "more")), ("z/n4", (1, "new"))]) == (1, 1)
@@ -134,7 +134,7 @@ def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
 
 def first_stores() -> dict[str, MemoryStore]:
     """Return stores with siblings, counters, sets, expiring values, tombstones and hints."""
-    hand = Hand(4)
+    hand = ManualRing(4)
     a, b, hint_target = hand.owners()
     for key in ("k", "plain", "ends", "gone"):
         hand.put(a, f"first of {key}", key=key, ttl_ms=10_000_000 if key == "ends" else 0)
@@ -167,7 +167,7 @@ def unpacked(rows: dict[str, dict[str, str]]) -> MemoryStore:
 
 
 def test_stores_of_version_1_are_readable_and_their_hints_delivered():
-    hand = Hand(4)
+    hand = ManualRing(4)
     rows = json.loads(STORES.read_text())
     for name in hand.names:
         hand.kill(name)

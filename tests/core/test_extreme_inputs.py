@@ -10,11 +10,11 @@ from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.values import convergent
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def test_huge_ttl_does_not_crash_a_node():
-    hand = Hand()
+    hand = ManualRing()
     a, *_ = hand.owners()
     for ttl_ms in (1 << 62, 1 << 63, (1 << 64) - 1):
         answer = hand.put(a, "v", key=str(ttl_ms), ttl_ms=ttl_ms)
@@ -24,7 +24,7 @@ def test_huge_ttl_does_not_crash_a_node():
 
 
 def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
-    hand = Hand()
+    hand = ManualRing()
     a, *_ = hand.owners()
     state = convergent.CrdtState(convergent.REGISTER)
     state = convergent.apply(state, [[[], convergent.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
@@ -60,7 +60,7 @@ def deep(levels: int) -> list:
 
 
 def test_deeply_nested_operation_does_not_crash_a_node():
-    hand = Hand()
+    hand = ManualRing()
     a, *_ = hand.owners()
     for levels in (*range(5, 1_200, 60), *range(900, 1_010)):
         hand._req += 1
@@ -90,7 +90,7 @@ def test_deeply_nested_operation_does_not_crash_a_node():
 
 
 def test_huge_attempt_number_is_rejected_before_forwarding():
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     other = next(name for name in hand.names if name not in hand.owners())
     hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
     answer = hand.put(other, "v", attempt=(1 << 64) - 1, ms=600)
@@ -101,7 +101,7 @@ def test_huge_attempt_number_is_rejected_before_forwarding():
 def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
     monkeypatch.setattr("dynamo.core.cluster.access.NODES_MAX", 2)
     monkeypatch.setattr("dynamo.core.cluster.cluster_state.NODES_MAX", 2)
-    hand = Hand()
+    hand = ManualRing()
     cluster = hand.nodes["n1"].cluster
     for name in ("one", "two"):
         cluster.take(f"k/{name}", Key(1, (name.ljust(40, "x"),), (("admin", "", ""),)))

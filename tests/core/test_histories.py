@@ -21,7 +21,7 @@ from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from tests.support.hand import Hand, value_id
+from tests.support.hand import ManualRing, value_id
 
 
 def to(*names: str):
@@ -40,9 +40,9 @@ def kinds(*wanted: int):
 # --- dots, actors, contexts --------------------------------------------------------------------
 
 
-def fallback_twice() -> Hand:
+def fallback_twice() -> ManualRing:
     """A fallback coordinates v1, hands it off and deletes the hint; then it coordinates v2."""
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     owners = hand.owners()
     (spare,) = [name for name in hand.names if name not in owners]
     hand.isolate(spare)
@@ -80,9 +80,9 @@ def one_actor(monkeypatch) -> None:
     monkeypatch.setattr(Replica, "detect_reused_dot", lambda *args: 0)
 
 
-def forgotten_key() -> Hand:
+def forgotten_key() -> ManualRing:
     """The coordinator silently loses a row. Its next put must not look obsolete."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.put(a, "v2")
@@ -107,9 +107,9 @@ def test_store_that_lost_a_key_does_not_reuse_its_counter(monkeypatch):
     )
 
 
-def rolled_back() -> tuple[Hand, m.Message]:
+def rolled_back() -> tuple[ManualRing, m.Message]:
     """The coordinator's row is rolled back, so it issues a dot that its peers already have."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1", mode=m.BLIND)
     old = hand.record(a)
@@ -139,7 +139,7 @@ def test_put_is_reissued_when_an_acknowledgement_reveals_amnesia(monkeypatch):
 
 def test_actor_is_retired_when_a_peers_clock_is_ahead_of_its_own():
     """Amnesia is detected through read repair rather than a put (riak_kv#1643)."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     old = hand.record(a)
@@ -153,7 +153,7 @@ def test_actor_is_retired_when_a_peers_clock_is_ahead_of_its_own():
 
 
 def test_restart_that_may_have_lost_writes_retires_all_actors():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     hand.put(a, "v1")
     prefix = hand.nodes[a].replica.identity.prefix(hand.partition())
@@ -168,9 +168,9 @@ def test_restart_that_may_have_lost_writes_retires_all_actors():
     assert not node.ready, "X1: it must resync the writes that it may have lost"
 
 
-def power_fails_during_a_commit() -> Hand:
+def power_fails_during_a_commit() -> ManualRing:
     """A put through a reaches b but not a's own disk; then a and c store another put."""
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     store, node = hand.stores[a], hand.nodes[a]
@@ -205,9 +205,9 @@ def test_dot_replicated_before_a_failed_commit_is_not_reused(monkeypatch):
     )
 
 
-def sibling_beside_the_answer() -> Hand:
+def sibling_beside_the_answer() -> ManualRing:
     """A puts 1; B blindly puts 2; A puts 3 over 1, and then 4 with the response's context."""
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     seen = hand.put(a, "1").context
     hand.put(a, "2", mode=m.BLIND)
@@ -237,9 +237,9 @@ def answer_without_siblings(self, op) -> None:
     self.replies.reply(op.client, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
 
 
-def retried_put(away_ms: int = 0, **config) -> Hand:
+def retried_put(away_ms: int = 0, **config) -> ManualRing:
     """a stores a put and dies before replicating it; b stores the retry, which is overwritten."""
-    hand = Hand(**config)
+    hand = ManualRing(**config)
     a, b, c = hand.owners()
     first = hand.put(a, "old")
     hand.lose = lambda src, dst, message: src == a
@@ -272,7 +272,7 @@ def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
 
 def test_retry_found_on_another_replica_is_not_applied_again():
     """A retry looks up its put id on R replicas before it is given a dot."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.lose = kinds(m.ReplicateOk)
     hand.put(a, "x", timeout_ms=5, ms=10)
@@ -284,7 +284,7 @@ def test_retry_found_on_another_replica_is_not_applied_again():
 
 
 def test_retry_of_a_superseded_put_changes_nothing():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     seen = hand.put(a, "x").context
     hand.put(a, "y", mode=m.CAUSAL, context=seen)
@@ -296,7 +296,7 @@ def test_retry_of_a_superseded_put_changes_nothing():
 
 
 def test_ids_of_superseded_puts_survive_a_restart():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     seen = hand.put(a, "x").context
     hand.put(a, "y", mode=m.CAUSAL, context=seen)
@@ -314,7 +314,7 @@ def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, m
     """D5 regression: only the lost row had `newer`, but `acked` stayed hidden as well."""
 
     def lost() -> list[str]:
-        hand = Hand()
+        hand = ManualRing()
         a, b, c = hand.owners()
         hand.put(b, "acked")
         seen = hand.get(a).context
@@ -340,9 +340,9 @@ def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, m
     assert lost() == ["other"], "the bug loses the acknowledged value"
 
 
-def lone_value() -> Hand:
+def lone_value() -> ManualRing:
     """Write three blind values through a. c misses the second."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "1", mode=m.BLIND)
     hand.lose = to(c)
@@ -370,7 +370,7 @@ def test_replicas_get_the_whole_object(monkeypatch):
 
 
 def test_forged_or_foreign_context_is_rejected():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     context = hand.put(a, "v1").context
     for bad in (context[:-1], context[:5] + b"\0" + context[6:], b"\x02" + context[1:], b"junk"):
@@ -383,7 +383,7 @@ def test_forged_or_foreign_context_is_rejected():
 
 
 def test_auto_put_over_siblings_returns_a_conflict():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     hand.put(a, "1", mode=m.BLIND)
     hand.put(a, "2", mode=m.BLIND)
@@ -396,7 +396,7 @@ def test_auto_put_over_siblings_returns_a_conflict():
 
 
 def test_blind_puts_are_refused_at_the_sibling_limit_and_nothing_is_dropped():
-    hand = Hand(siblings_max=3)
+    hand = ManualRing(siblings_max=3)
     a = hand.owners()[0]
     for i in range(3):
         assert isinstance(hand.put(a, str(i), mode=m.BLIND), m.PutOk)
@@ -412,8 +412,8 @@ def test_blind_puts_are_refused_at_the_sibling_limit_and_nothing_is_dropped():
 def test_duplicated_acknowledgement_counts_once_toward_w(monkeypatch):
     """C2: acknowledgements are counted per distinct node."""
 
-    def strict_put() -> tuple[Hand, m.Message | None]:
-        hand = Hand()
+    def strict_put() -> tuple[ManualRing, m.Message | None]:
+        hand = ManualRing()
         a, b, c = hand.owners()
         hand.lose = to(c)
         hand.hold = kinds(m.ReplicateOk)
@@ -440,7 +440,7 @@ def test_duplicated_acknowledgement_counts_once_toward_w(monkeypatch):
 
 def lonely_reader() -> m.Message | None:
     """Read with two of three replicas unreachable and nothing on the fallback."""
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     a, b, c = hand.owners()
     (spare,) = [name for name in hand.names if name not in (a, b, c)]
     hand.lose = to(a)
@@ -469,9 +469,9 @@ def test_empty_fallback_does_not_count_toward_r(monkeypatch):
     assert (type(answer), answer.values) == (m.GetOk, [])
 
 
-def wiped_reader() -> tuple[Hand, list[str]]:
+def wiped_reader() -> tuple[ManualRing, list[str]]:
     """a is down, b is wiped and c is stale. Read at r=2."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.lose = to(c)
@@ -504,7 +504,7 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
 
 
 def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     partition = hand.partition()
     register = hand.nodes[a].table.registers[partition]
@@ -520,7 +520,7 @@ def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
 
 def test_expired_message_is_not_executed():
     """A node that was paused must not apply or propagate requests that have timed out."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     node = hand.nodes[b]
     before = len(hand.sent)
@@ -533,7 +533,7 @@ def test_expired_message_is_not_executed():
 
 
 def test_timed_out_put_reports_which_replicas_responded():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst in (b, c)
     hand.put(a, "x", timeout_ms=100, flags=0, ms=98)
@@ -547,7 +547,7 @@ def test_timed_out_put_reports_which_replicas_responded():
 
 
 def test_request_beyond_the_pending_limit_is_rejected_as_overloaded():
-    hand = Hand(pending_ops_max=2)
+    hand = ManualRing(pending_ops_max=2)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst in (b, c)
     for value in ("1", "2"):
@@ -558,9 +558,9 @@ def test_request_beyond_the_pending_limit_is_rejected_as_overloaded():
     assert hand.values(a) == ["2"], "the rejected put wrote nothing"
 
 
-def overtaken_get() -> Hand:
+def overtaken_get() -> ManualRing:
     """A get has read its local row and is waiting for a replica when a put overwrites the row."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "1", mode=m.BLIND)
     hand.put(a, "2", mode=m.BLIND)
@@ -595,9 +595,9 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     assert hand.answer().values == []
 
 
-def superseded_under_one_dot() -> Hand:
+def superseded_under_one_dot() -> ManualRing:
     """On b, a retry's dot is overwritten just after the first attempt's dot has arrived."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: (src, dst) == (a, c) or dst == a
     hand.hold = lambda src, dst, message: (src, dst) == (a, b)
@@ -631,7 +631,7 @@ def test_superseding_one_dot_of_a_put_supersedes_the_other_in_the_same_row(monke
 
 def test_retry_on_a_wiped_replica_learns_that_it_was_superseded():
     """D5 regression: the row alone does not show it, and the retry overwrote its successor."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.lose = to(b)
     seen = hand.put(a, "x", flags=m.SLOPPY).context
@@ -653,9 +653,9 @@ def count_names(op, node, hint_target):
     op.acked.append(node)
 
 
-def counted_twice() -> tuple[Hand, m.Message | None]:
+def counted_twice() -> tuple[ManualRing, m.Message | None]:
     """c is slow. Its fallback acknowledges and hands off the hint, and then c acknowledges too."""
-    hand = Hand(nodes=5, probe_timeout_ms=90)
+    hand = ManualRing(nodes=5, probe_timeout_ms=90)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: (
         dst == b or (isinstance(message, m.Replicate) and message.home == b)
@@ -695,7 +695,7 @@ def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
     assert hand.read(hand.owners()[1]) == ["x", "y"]
 
 
-def late_first_attempt(hand: Hand) -> None:
+def late_first_attempt(hand: ManualRing) -> None:
     """A first attempt is delayed until its retry has been applied and overwritten."""
     a, b, c = hand.owners()
     hand.lose = to(a)
@@ -718,19 +718,19 @@ def late_first_attempt(hand: Hand) -> None:
 
 def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch):
     """D4, D5 regression: the old value overwrote everything written since."""
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["z"]
 
     monkeypatch.setattr(Writes, "_as_retry_if_late", lambda self, message, deadline_ms: message)
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["z"], "safe even if its age is unknown (seed 2033)"
 
     monkeypatch.setattr(Writes, "_resolve_context", auto_covers)
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
     assert "z" not in hand.read(hand.owners()[0]), "the bug loses the acknowledged, unread z"
@@ -744,7 +744,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
     """D5 regression: a second attempt of a put resurrected the deleted value."""
 
     def deleted_and_late() -> list[str]:
-        hand = Hand(exchange_ms=1_000_000)
+        hand = ManualRing(exchange_ms=1_000_000)
         a, b, c = hand.owners()
         hand.lose = to(a)
         context = hand.put(b, "x", attempt=1, ms=60).context
@@ -765,7 +765,7 @@ def fallback_with_an_old_context() -> list[str]:
     """After handoff, a fallback coordinates a put whose context has only its first dot."""
     lost = []
     for key in (f"k{i}" for i in range(8)):
-        hand = Hand(nodes=4)
+        hand = ManualRing(nodes=4)
         (spare,) = [name for name in hand.names if name not in hand.owners(key)]
         hand.isolate(spare)
         hand.run(500)
@@ -793,7 +793,7 @@ def test_actor_known_only_from_a_context_is_not_reused(monkeypatch):
     assert fallback_with_an_old_context() != []
 
 
-def read_beside_a_dying_owner() -> Hand:
+def read_beside_a_dying_owner() -> ManualRing:
     """Read on a, which has x's first dot. The replica that knows x is superseded goes silent."""
     hand = retried_put()
     a, b, c = hand.owners()
@@ -823,7 +823,7 @@ def test_unacknowledged_read_repair_falls_back_to_another_replica(monkeypatch):
 def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
     """C2 regression: an empty object was sent instead, and its acknowledgement was counted for the
     object created a millisecond later."""
-    hand = Hand(timeout_ms_max=1_000)
+    hand = ManualRing(timeout_ms_max=1_000)
     a, b, c = hand.owners()
     partition = hand.partition()
     hand.nodes[b].cluster.adopt(partition, hand.nodes[a].table.registers[partition]._replace(ver=2))
@@ -839,7 +839,7 @@ def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
 def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
     """M1 regression: the corrupt checksum skewed the root hash, so identical replicas compared the
     partition forever."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     record = bytearray(hand.record(b))
@@ -853,9 +853,9 @@ def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
     hand.nodes[b].check_rows()
 
 
-def late_attempt_after_hints() -> Hand:
+def late_attempt_after_hints() -> ManualRing:
     """A put is overwritten while on fallbacks. After handoff, a late retry reaches a replica."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     hand.isolate(b, c)  # b and c can still reach each other
     hand.run(500)

@@ -17,7 +17,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from tests.support.client_fakes import TAG, failed, ring_is
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 from . import traffic
 from .mutation import bent
@@ -60,7 +60,7 @@ class Listener:
     def take(self, entry: Any) -> bool:
         if not self.left:
             self.left = 2_000
-            self.cluster = next(iter(Hand().nodes.values())).cluster
+            self.cluster = next(iter(ManualRing().nodes.values())).cluster
         self.left -= 1
         return not self.cluster.take_all([entry])[1]
 

@@ -11,7 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.values import convergent as cv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 Sent = tuple[str, str, Message]  # sender ("client" for any client), receiver, message
 CONFIG = {"exchange_ms": 60, "gossip_ms": 50, "timeout_ms_max": 1_000}
@@ -29,9 +29,9 @@ CHANGES = (
 )
 
 
-def busy_ring() -> Hand:
+def busy_ring() -> ManualRing:
     """Return a ring with rows, tombstones, siblings and CRDTs."""
-    hand = Hand(**CONFIG)
+    hand = ManualRing(**CONFIG)
     first, second, _ = hand.names
     for i in range(6):
         hand.put(first, f"v{i}", key=f"k{i % 4}", ms=3)
@@ -57,7 +57,7 @@ def objects() -> list[bytes]:
     return [hand.record(hand.names[0], key)[CHECKSUM_BYTES:] for key in KEYS]
 
 
-def requests(hand: Hand) -> list[Sent]:
+def requests(hand: ManualRing) -> list[Sent]:
     """Return a sample of client requests."""
     via, full = hand.names[0], hand.full("k1")
     context, put_id = hand.context(via, "k1"), bytes(range(16))

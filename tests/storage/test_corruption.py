@@ -43,7 +43,7 @@ from dynamo.storage.offline import SalvageReader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import damaged_store
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -81,7 +81,7 @@ class Guard:
             return []
 
 
-class Ring(Hand):
+class Ring(ManualRing):
     """n1 stores its data on disk, the other nodes in memory."""
 
     def __init__(self, path: Path) -> None:

@@ -36,7 +36,7 @@ from dynamo.storage import (
     runs,
 )
 from tests.nemesis.machines import build_shim
-from tests.support.hand import Hand, value_id
+from tests.support.hand import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 
@@ -219,11 +219,11 @@ def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
     assert not failures.may_lack({}, Path()), "a store from an earlier release"
 
 
-def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Hand:
+def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> ManualRing:
     """A put through a reaches b but not a's own disk. b then misses the next put."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
     monkeypatch.setattr("tests.support.hand.MemoryStore", lambda: next(stores))
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     a, b, _ = hand.owners()
     assert a == "n1"
     hand.put(a, "v1")

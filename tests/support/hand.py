@@ -40,7 +40,7 @@ def checked(message: m.Message, allowed: m.Kinds) -> m.Message:
     return frames.decode_frame(frame, b"t" * 8, allowed)[3][0]
 
 
-class Hand:
+class ManualRing:
     def __init__(self, nodes: int = 3, **config) -> None:
         config = {"partitions": 8, "probe_ms": 100, "probe_timeout_ms": 40} | config
         self.config = Config(**{"suspicion_ms": 300, **config})

@@ -10,7 +10,7 @@ from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.safety import paxos
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 # For each stage of a move, a predicate that matches the messages that its driver sends.
 STAGES = {
@@ -23,7 +23,7 @@ STAGES = {
 }
 
 
-class Ring(Hand):
+class Ring(ManualRing):
     """A ring whose nodes have been up long enough to vote (V7). Tests use the key "k"."""
 
     def __init__(self, nodes: int = 5, **config) -> None:

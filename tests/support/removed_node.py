@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.ring_changes import commit, stage
 
 BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200}
 
 
-class Parted(Hand):
+class Parted(ManualRing):
     """A ring in which the `cut` nodes can be partitioned away, removed and then reconnected."""
 
     def __init__(self, *cut: str, nodes: int = 5, **config) -> None:

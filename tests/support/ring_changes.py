@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base import messages as m
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
-def change(hand: Hand, via: str, what: str, /, **body: Any) -> tuple[int, dict[str, Any]]:
+def change(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[int, dict[str, Any]]:
     message = m.Change(7, 1_000, what, msgspec.json.encode(body))
     outbox = hand.nodes[via].step(hand.now, [(b"operator", message, hand.now)], 5_000)
     found = [answer for to, answer in outbox if to == b"operator"]
@@ -18,15 +18,15 @@ def change(hand: Hand, via: str, what: str, /, **body: Any) -> tuple[int, dict[s
     return found[0].done, msgspec.json.decode(found[0].body)
 
 
-def done(hand: Hand, via: str, what: str, /, **body: Any) -> dict[str, Any]:
+def done(hand: ManualRing, via: str, what: str, /, **body: Any) -> dict[str, Any]:
     ok, answer = change(hand, via, what, **body)
     assert ok == 1, answer
     return answer
 
 
-def stage(hand: Hand, via: str, verb: str, node: str, **more: Any) -> dict[str, Any]:
+def stage(hand: ManualRing, via: str, verb: str, node: str, **more: Any) -> dict[str, Any]:
     return done(hand, via, "stage", verb=verb, node=node, **more)
 
 
-def commit(hand: Hand, via: str) -> dict[str, Any]:
+def commit(hand: ManualRing, via: str) -> dict[str, Any]:
     return done(hand, via, "commit", plan=done(hand, via, "plan")["plan"])

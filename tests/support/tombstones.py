@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
-def ring_in_hand(nodes: int = 4, **config) -> Hand:
+def ring_in_hand(nodes: int = 4, **config) -> ManualRing:
     config = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200} | config
-    return Hand(nodes, **config)
+    return ManualRing(nodes, **config)
 
 
-def rows(hand: Hand) -> dict[str, int]:
+def rows(hand: ManualRing) -> dict[str, int]:
     """Return the number of rows on each running node."""
     return {name: len(list(hand.stores[name].scan(OBJECTS))) for name in hand.nodes}
 
 
-def delete(hand: Hand, key: str = "k", via: str = "") -> bytes:
+def delete(hand: ManualRing, key: str = "k", via: str = "") -> bytes:
     """Delete the key's current values, and return the context of the deletion."""
     via = via or hand.owners(key)[0]
     context = hand.context(via, key)

@@ -42,13 +42,13 @@ from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.ring_changes import change, commit, done, stage
 
 JOINER = Record(1, "127.0.0.1", 1, 2, "")
 
 
-def refused(hand: Hand, via: str, what: str, /, **body: Any) -> tuple[str, str]:
+def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:
     before = hand.nodes[via].cluster.hash
     ok, answer = change(hand, via, what, **body)
     assert ok == 0, answer
@@ -57,18 +57,18 @@ def refused(hand: Hand, via: str, what: str, /, **body: Any) -> tuple[str, str]:
     return answer["error"], answer["try"]
 
 
-def stage_refused(hand: Hand, via: str, verb: str, node: str, **more: Any) -> tuple[str, str]:
+def stage_refused(hand: ManualRing, via: str, verb: str, node: str, **more: Any) -> tuple[str, str]:
     return refused(hand, via, "stage", verb=verb, node=node, **more)
 
 
-def introduce(hand: Hand, *names: str, zone: str = "") -> None:
+def introduce(hand: ManualRing, *names: str, zone: str = "") -> None:
     """Tell every node about nodes that want to join."""
     for node in hand.nodes.values():
         for name in names:
             node.cluster.take(f"n/{name}", JOINER._replace(zone=zone))
 
 
-def down(hand: Hand, name: str) -> None:
+def down(hand: ManualRing, name: str) -> None:
     hand.kill(name)
     hand.run(600)
 
@@ -77,7 +77,7 @@ def down(hand: Hand, name: str) -> None:
 
 
 def test_leave_of_unreachable_node_suggests_remove() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     down(hand, "n3")
     error, advice = stage_refused(hand, "n1", "leave", "n3")
     assert "is unreachable" in error
@@ -89,20 +89,20 @@ def test_leave_of_unreachable_node_suggests_remove() -> None:
 
 @pytest.mark.parametrize("node", ["n1", "n3"])
 def test_remove_of_running_node_suggests_leave(node: str) -> None:
-    error, advice = stage_refused(Hand(5), "n1", "remove", node)
+    error, advice = stage_refused(ManualRing(5), "n1", "remove", node)
     assert "stop it first" in error
     assert advice == f"dynamo cluster leave {node}"
 
 
 def test_unknown_node_name_suggests_closest_match() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     introduce(hand, "kiwi")
     assert "did you mean kiwi?" in stage_refused(hand, "n1", "join", "kivi")[0]
     assert stage_refused(hand, "n1", "join", "zebra")[1] == "dynamo config init --join FILE"
 
 
 def test_join_rejects_current_and_former_members() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
         introduce(hand, "n9")
@@ -113,7 +113,7 @@ def test_join_rejects_current_and_former_members() -> None:
 
 
 def test_replace_requires_an_unassigned_non_member() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6", "n7")
     assert "specify a replacement" in stage_refused(hand, "n1", "replace", "n2")[0]
     assert "itself" in stage_refused(hand, "n1", "replace", "n2", by="n2")[0]
@@ -127,11 +127,11 @@ def test_replace_requires_an_unassigned_non_member() -> None:
 
 @pytest.mark.parametrize("weight", [-1, 1 << 21, "2", 1.5])
 def test_a_weight_out_of_range_is_refused(weight: Any) -> None:
-    assert "whole number" in stage_refused(Hand(3), "n1", "reweight", "n2", weight=weight)[0]
+    assert "whole number" in stage_refused(ManualRing(3), "n1", "reweight", "n2", weight=weight)[0]
 
 
 def test_the_last_member_cannot_leave() -> None:
-    hand = Hand(2)
+    hand = ManualRing(2)
     stage(hand, "n1", "leave", "n1")
     assert "last member" in stage_refused(hand, "n1", "leave", "n2")[0]
     introduce(hand, "n3")
@@ -140,7 +140,7 @@ def test_the_last_member_cannot_leave() -> None:
 
 
 def test_clear_removes_one_or_all_staged_changes() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     for name in ("n1", "n2", "n3"):
         stage(hand, "n1", "leave", name)
     assert [v["node"] for v in done(hand, "n1", "clear", node="n2")["staged"]] == ["n1", "n3"]
@@ -150,7 +150,7 @@ def test_clear_removes_one_or_all_staged_changes() -> None:
 
 
 def test_second_commit_points_to_the_running_task() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     stage(hand, "n1", "leave", "n2")
     task = commit(hand, "n1")["task"]
     assert refused(hand, "n1", "commit") == (
@@ -166,21 +166,21 @@ def test_second_commit_points_to_the_running_task() -> None:
      ("stage", b'{"verb": "leave", "node": ["n1"]}'), ("clear", b'{"node": []}')],
 )  # fmt: skip
 def test_malformed_change_request_gets_an_error_response(verb: str, body: bytes) -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     hand.nodes["n1"].step(hand.now, [(b"x", m.Change(1, 99, verb, body), hand.now)])
     outbox = hand.nodes["n1"].step(hand.now, [(b"x", m.Change(2, 99, verb, body), hand.now)])
     assert [(to, msg.done) for to, msg in outbox if isinstance(msg, m.Changed)] == [(b"x", 0)]
 
 
 def test_removed_node_cannot_stage_changes() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     node = hand.nodes["n1"]
     node.cluster.take("w/n1", DesiredStatus(9, REMOVED, 1, 0))
     assert "was removed" in stage_refused(hand, "n1", "leave", "n2")[0]
 
 
 def test_staged_changes_survive_a_restart() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     stage(hand, "n1", "leave", "n2")
     hand.kill("n1")
     hand.start("n1")
@@ -192,7 +192,7 @@ def test_staged_changes_survive_a_restart() -> None:
 
 
 def test_a_plan_shows_shares_before_and_after_and_changes_nothing() -> None:
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     for i in range(20):
         hand.put("n1", f"v{i}", f"k{i}")
@@ -214,7 +214,7 @@ def test_a_plan_shows_shares_before_and_after_and_changes_nothing() -> None:
 
 
 def test_replacement_takes_over_exactly_the_replaced_nodes_partitions() -> None:
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     before = goals.present(cluster)
@@ -226,7 +226,7 @@ def test_replacement_takes_over_exactly_the_replaced_nodes_partitions() -> None:
 
 
 def test_a_dead_node_is_replaced_by_removing_it() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6")
     down(hand, "n2")
     stage(hand, "n1", "replace", "n2", by="n6", force=True, discard=True)
@@ -236,7 +236,7 @@ def test_a_dead_node_is_replaced_by_removing_it() -> None:
 
 
 def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     down(hand, "n2")
     stage(hand, "n1", "remove", "n2")
     plan = done(hand, "n1", "plan")
@@ -246,7 +246,7 @@ def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
 
 
 def test_plan_lists_single_node_failures_that_would_break_a_quorum() -> None:
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     assert done_plan(hand, "leave", "n2")["risks"] == []
     down(hand, "n2")
     plan = done_plan(hand, "remove", "n2")
@@ -256,7 +256,7 @@ def test_plan_lists_single_node_failures_that_would_break_a_quorum() -> None:
 
 
 def test_plan_reports_risks_when_the_joining_node_is_down() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     introduce(hand, "n6")
     hand.run(600)
     stage(hand, "n1", "join", "n6")
@@ -265,14 +265,14 @@ def test_plan_reports_risks_when_the_joining_node_is_down() -> None:
     assert any("n6 is down" in text and "have to wait" in text for text in plan["warnings"])
 
 
-def done_plan(hand: Hand, verb: str, node: str, **more: Any) -> dict[str, Any]:
+def done_plan(hand: ManualRing, verb: str, node: str, **more: Any) -> dict[str, Any]:
     done(hand, "n1", "clear")
     stage(hand, "n1", verb, node, **more)
     return done(hand, "n1", "plan")
 
 
 def test_removing_two_of_three_replicas_needs_force_and_reports_data_loss() -> None:
-    hand = Hand(6, partitions=64)
+    hand = ManualRing(6, partitions=64)
     down(hand, "n2")
     down(hand, "n3")
     stage(hand, "n1", "remove", "n2")
@@ -293,7 +293,7 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
 ) -> None:
     """The fenced replicas must overlap every read and write quorum, so a quorum of one requires
     fencing all replicas."""
-    hand = Hand(5, partitions=64, **levels)
+    hand = ManualRing(5, partitions=64, **levels)
     down(hand, "n2")
     told = " ".join(done_plan(hand, "remove", "n2")["violations"])
     assert "dynamo cluster remove n2 --force" in told
@@ -308,16 +308,16 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
 
 
 def test_forced_removal_reports_data_loss_only_when_no_replica_remains() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     down(hand, "n2")
     assert "no acknowledged writes" in done_plan(hand, "remove", "n2", force=True)["loss"]
-    alone = Hand(3, n=1)
+    alone = ManualRing(3, n=1)
     down(alone, "n2")
     assert "all keys there are lost" in done_plan(alone, "remove", "n2", force=True)["loss"]
 
 
 def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     assert (
         "2 members for N=3: only 2 replicas per key" in done_plan(hand, "leave", "n2")["violations"]
     )
@@ -334,7 +334,7 @@ def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
 
 
 def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_staging() -> None:
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     stage(hand, "n1", "join", "n6", weight=2)
@@ -352,7 +352,7 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
 
 
 def test_commit_rejects_a_stale_plan() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6", "n7")
     stage(hand, "n1", "join", "n6")
     plan = done(hand, "n1", "plan")["plan"]
@@ -370,7 +370,7 @@ def test_commit_rejects_a_stale_plan() -> None:
 
 @pytest.mark.parametrize("what", ["stage", "commit", "abort", "resume"])
 def test_change_is_synced_to_disk_before_the_response(what: str) -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     node = hand.nodes["n1"]
     body = {"verb": "leave", "node": "n2"}
     if what != "stage":
@@ -389,7 +389,7 @@ def test_change_is_synced_to_disk_before_the_response(what: str) -> None:
 
 def test_second_change_is_planned_from_current_owners_and_supersedes_the_first() -> None:
     """Two consecutive joins, before any data moves, cost the same as one double join."""
-    one, two = Hand(5, partitions=64), Hand(5, partitions=64)
+    one, two = ManualRing(5, partitions=64), ManualRing(5, partitions=64)
     for hand in (one, two):
         introduce(hand, "n6", "n7")
     for name in ("n6", "n7"):
@@ -403,7 +403,7 @@ def test_second_change_is_planned_from_current_owners_and_supersedes_the_first()
 
 
 def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6", "n7")
     stage(hand, "n1", "join", "n6")
     cluster = hand.nodes["n1"].cluster
@@ -418,7 +418,7 @@ def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
 
 
 def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None:
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     before = goals.wanted(cluster)
@@ -439,7 +439,7 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
 
 def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     """A move that has reached phase 2 completes; undoing it takes a separate move."""
-    hand = Hand(5, partitions=64)
+    hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     stage(hand, "n1", "join", "n6")
@@ -458,7 +458,7 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
 
 
 def test_removal_cannot_be_aborted() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     down(hand, "n2")
     stage(hand, "n1", "remove", "n2")
     task = commit(hand, "n1")["task"]
@@ -466,7 +466,7 @@ def test_removal_cannot_be_aborted() -> None:
 
 
 def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6", "n7")
     cluster = hand.nodes["n1"].cluster
     for name in ("n6", "n7"):
@@ -480,7 +480,7 @@ def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
 
 
 def test_abort_rejects_finished_and_unknown_tasks() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     stage(hand, "n1", "join", "n6")
@@ -503,7 +503,7 @@ def arrive(cluster: ClusterState) -> None:
 
 
 def test_drain_lasts_until_cancelled_or_restart() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     assert done(hand, "n1", "drain", node="n1") == {"node": "n1", "draining": True, "hints": 0}
     closed = hand.nodes["n1"].cluster.closed
     assert closed is not None
@@ -521,7 +521,7 @@ def test_drain_lasts_until_cancelled_or_restart() -> None:
 
 
 def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     hand.put("n1", "v")
     holder = hand.owners()[0]
     node = hand.nodes[holder]
@@ -812,7 +812,7 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
 
 
 def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
-    hand = Hand(6, partitions=16, gossip_ms=20)
+    hand = ManualRing(6, partitions=16, gossip_ms=20)
     hand.isolate("n1", "n2", "n3")
     hand.run(600)
     stage(hand, "n1", "leave", "n2")

@@ -12,10 +12,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ALL, CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, Record
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
-def ask(hand: Hand, name: str, what: str) -> dict[str, Any]:
+def ask(hand: ManualRing, name: str, what: str) -> dict[str, Any]:
     inbox = [(b"asker", m.Status(1, 1_000, what), hand.now)]
     outbox = hand.nodes[name].step(hand.now, inbox)
     found = [message for to, message in outbox if to == b"asker"]
@@ -24,7 +24,7 @@ def ask(hand: Hand, name: str, what: str) -> dict[str, Any]:
     return answer
 
 
-def ask_key(hand: Hand, name: str, key: str = "k") -> dict[str, Any]:
+def ask_key(hand: ManualRing, name: str, key: str = "k") -> dict[str, Any]:
     return ask(hand, name, f"key {hand.full(key).hex()}")
 
 
@@ -38,7 +38,7 @@ def shown(obj: dict[str, Any]) -> list[tuple[str, bool]]:
 
 
 def test_key_inspection_shows_each_replicas_row_and_which_node_minted_the_dot() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     a, b, c = hand.owners()
     outsider = next(name for name in hand.names if name not in hand.owners())
     hand.put(a, "tea")
@@ -54,7 +54,7 @@ def test_key_inspection_shows_each_replicas_row_and_which_node_minted_the_dot() 
 
 
 def test_hint_inspection_shows_target_replica_and_object() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     a, b, c = hand.owners()
     outsider = next(name for name in hand.names if name not in hand.owners())
     hand.isolate(c)
@@ -78,7 +78,7 @@ def test_hint_inspection_shows_target_replica_and_object() -> None:
 
 
 def test_restarted_node_reports_partitions_behind_until_synced() -> None:
-    hand = Hand(3, hint_bytes_max=1)
+    hand = ManualRing(3, hint_bytes_max=1)
     a, b, c = hand.owners()
     assert ask(hand, a, "status")["behind"] == {"arcs": 0, "of": 8}
     hand.kill(c)
@@ -95,12 +95,12 @@ def test_restarted_node_reports_partitions_behind_until_synced() -> None:
 
 
 def test_status_reports_settings_with_numeric_quorums() -> None:
-    told = ask(Hand(3, w=3, value_bytes_max=4096), "n1", "status")["settings"]
+    told = ask(ManualRing(3, w=3, value_bytes_max=4096), "n1", "status")["settings"]
     assert [told[name] for name in ("n", "r", "w", "value_bytes_max")] == [3, 2, 3, 4096]
 
 
 def test_status_reports_partitions_still_being_counted() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     hand.put(hand.owners()[0], "tea")
     name = hand.owners()[1]
     assert ask(hand, name, "status")["counting"] == 0
@@ -109,7 +109,7 @@ def test_status_reports_partitions_still_being_counted() -> None:
 
 
 def test_key_inspection_shows_siblings_and_tombstones_per_dot() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     a, b, _ = hand.owners()
     hand.put(a, "tea", mode=m.BLIND)
     hand.put(b, "jam", mode=m.BLIND)
@@ -122,7 +122,7 @@ def test_key_inspection_shows_siblings_and_tombstones_per_dot() -> None:
 
 
 def test_dot_of_a_retired_actor_is_shown_as_minted_here() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     a, _, _ = hand.owners()
     hand.put(a, "tea")
     hand.nodes[a].replica.identity.retire(hand.partition(), "test")
@@ -130,7 +130,7 @@ def test_dot_of_a_retired_actor_is_shown_as_minted_here() -> None:
 
 
 def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     a, b, _ = hand.owners()
     hand.put(a, "tea")
     record = bytearray(hand.record(b))
@@ -144,7 +144,7 @@ def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
 
 
 def test_inspection_does_not_modify_the_store() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     a, _, c = hand.owners()
     hand.isolate(c)
     hand.run(600)
@@ -159,12 +159,12 @@ def test_inspection_does_not_modify_the_store() -> None:
 
 @pytest.mark.parametrize("text", ["", "zz", "00", "0162"])
 def test_invalid_full_key_returns_an_error(text: str) -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     assert "hex-encoded full key" in ask(hand, "n1", f"key {text}")["error"]
 
 
 def test_unknown_status_query_returns_an_empty_object() -> None:
-    assert ask(Hand(3), "n1", "the weather") == {}
+    assert ask(ManualRing(3), "n1", "the weather") == {}
 
 
 # --- the ring -------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ def test_unknown_status_query_returns_an_empty_object() -> None:
 NOT_HEARD = ("unknown", "suspect", "down")  # states of a peer not heard from since startup
 
 
-def tell(hand: Hand, name: str, what: str, /, **body: Any) -> dict[str, Any]:
+def tell(hand: ManualRing, name: str, what: str, /, **body: Any) -> dict[str, Any]:
     message = m.Change(2, 1_000, what, msgspec.json.encode(body))
     outbox = hand.nodes[name].step(hand.now, [(b"asker", message, hand.now)], 9_000)
     ((_, answer),) = [sent for sent in outbox if sent[0] == b"asker"]
@@ -182,13 +182,13 @@ def tell(hand: Hand, name: str, what: str, /, **body: Any) -> dict[str, Any]:
     return told
 
 
-def commit(hand: Hand, name: str) -> str:
+def commit(hand: ManualRing, name: str) -> str:
     task: str = tell(hand, name, "commit", plan=tell(hand, name, "plan")["plan"])["task"]
     return task
 
 
 def test_members_lists_nodes_of_every_status() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     hand.kill("n4")
     hand.run(600)
     cluster = hand.nodes["n1"].cluster
@@ -229,7 +229,7 @@ def test_members_lists_nodes_of_every_status() -> None:
 
 
 def test_the_table_shows_registers_and_goals() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     tell(hand, "n1", "stage", verb="leave", node="n2")
     commit(hand, "n1")
     node = hand.nodes["n1"]
@@ -247,7 +247,7 @@ def test_the_table_shows_registers_and_goals() -> None:
 
 
 def test_task_shows_changes_progress_and_blockers() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     cluster.take("n/n5", Record(1, "far", 7, 8, ""))
     tell(hand, "n1", "stage", verb="join", node="n5")
@@ -279,7 +279,7 @@ def test_task_shows_changes_progress_and_blockers() -> None:
 
 
 def test_task_blocked_by_an_unsynced_replica_names_the_node_it_needs() -> None:
-    hand = Hand(5)
+    hand = ManualRing(5)
     tell(hand, "n4", "stage", verb="leave", node="n1")
     for name in ("n3", "n5"):
         hand.kill(name)
@@ -298,7 +298,7 @@ def test_task_blocked_by_an_unsynced_replica_names_the_node_it_needs() -> None:
 
 
 def test_tasks_report_aborted_and_superseded_states() -> None:
-    hand = Hand(4)
+    hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     for name in ("n5", "n6"):
         cluster.take(f"n/{name}", Record(1, "far", 7, 8, ""))
@@ -333,7 +333,7 @@ def arrive(cluster: Any) -> None:
 
 
 def test_transfers_and_gossip_queries_return_component_reports() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     inspection = hand.nodes["n1"].inspection
     movers = (lambda: [{"what": "copy", "arc": 3}], lambda: [{"what": "drop"}])
     inspection._others = inspection._others._replace(
@@ -351,7 +351,7 @@ def test_transfers_and_gossip_queries_return_component_reports() -> None:
 
 
 def test_status_reports_draining() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     assert ask(hand, "n1", "status")["draining"] is False
     tell(hand, "n1", "drain")
     assert ask(hand, "n1", "status")["draining"] is True

@@ -13,10 +13,10 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
-def load(hand: Hand, count: int, missing_at: str = "") -> list[str]:
+def load(hand: ManualRing, count: int, missing_at: str = "") -> list[str]:
     """Put `count` keys, dropping replication to `missing_at`. Return the keys that it owns."""
     keys = [f"key{i}" for i in range(count)]
     hand.lose = lambda src, dst, message: dst == missing_at and isinstance(message, m.Replicate)
@@ -27,7 +27,7 @@ def load(hand: Hand, count: int, missing_at: str = "") -> list[str]:
     return [key for key in keys if missing_at in hand.owners(key)]
 
 
-def roots_agree(hand: Hand) -> bool:
+def roots_agree(hand: ManualRing) -> bool:
     for partition in range(hand.config.partitions):
         owners = hand.nodes["n1"].table.owners(partition)
         if len({hand.nodes[name].replica.trees.root(partition) for name in owners}) > 1:
@@ -36,7 +36,7 @@ def roots_agree(hand: Hand) -> bool:
 
 
 def test_missed_writes_are_repaired_without_a_read():
-    hand = Hand(replica_timeout_ms=100_000)
+    hand = ManualRing(replica_timeout_ms=100_000)
     c = "n3"
     keys = load(hand, 60, missing_at=c)
     assert not roots_agree(hand)
@@ -46,7 +46,7 @@ def test_missed_writes_are_repaired_without_a_read():
 
 
 def test_repair_copies_rows_in_both_directions():
-    hand = Hand(replica_timeout_ms=100_000)
+    hand = ManualRing(replica_timeout_ms=100_000)
     a, b, c = hand.owners()
     hand.isolate(a)
     hand.put(a, "left", mode=m.BLIND, w=1)
@@ -57,7 +57,7 @@ def test_repair_copies_rows_in_both_directions():
 
 @pytest.mark.parametrize("rows", [1, 3, 1000])
 def test_repair_completes_with_any_page_size(rows):
-    hand = Hand(replica_timeout_ms=100_000, exchange_rows=rows, partitions=2)
+    hand = ManualRing(replica_timeout_ms=100_000, exchange_rows=rows, partitions=2)
     keys = load(hand, 40, missing_at="n2")
     hand.settle(400)
     assert roots_agree(hand)
@@ -65,7 +65,7 @@ def test_repair_completes_with_any_page_size(rows):
 
 
 def test_repair_resumes_after_a_lost_page():
-    hand = Hand(replica_timeout_ms=100_000, exchange_ms=500)
+    hand = ManualRing(replica_timeout_ms=100_000, exchange_ms=500)
     load(hand, 20, missing_at="n2")
     hand.lose = lambda src, dst, message: isinstance(message, m.KeysAre)
     for node in hand.nodes.values():
@@ -80,7 +80,7 @@ def test_repair_resumes_after_a_lost_page():
 @pytest.mark.parametrize("deaf", ["n1", "n2", "n3"])
 def test_two_replicas_sync_while_the_third_can_send_but_not_receive(deaf):
     """I5 regression: both kept choosing the unreachable replica to sync with."""
-    hand = Hand(replica_timeout_ms=100_000, partitions=1)
+    hand = ManualRing(replica_timeout_ms=100_000, partitions=1)
     hand.lose = lambda src, dst, message: dst == deaf or isinstance(message, m.Replicate)
     for name in hand.names:
         hand.put(name, "alone", key=f"of {name}", mode=m.BLIND, w=1)
@@ -95,7 +95,7 @@ def test_two_replicas_sync_while_the_third_can_send_but_not_receive(deaf):
 
 def test_wiped_node_becomes_ready_only_after_it_is_refilled():
     """Invariant X1."""
-    hand = Hand(partitions=4)
+    hand = ManualRing(partitions=4)
     keys = load(hand, 50)
     hand.kill("n2")
     hand.wipe("n2")
@@ -115,9 +115,9 @@ def test_wiped_node_becomes_ready_only_after_it_is_refilled():
 
 
 def test_a_fresh_ring_is_ready_once_its_members_have_met():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     assert all(node.ready for node in hand.nodes.values())
-    lone = Hand(nodes=1)
+    lone = ManualRing(nodes=1)
     assert lone.nodes["n1"].ready
     assert isinstance(lone.put("n1", "v"), m.PutOk)
     assert lone.read("n1") == ["v"]
@@ -125,7 +125,7 @@ def test_a_fresh_ring_is_ready_once_its_members_have_met():
 
 def test_corrupt_record_is_quarantined_and_repaired():
     """I14: a corrupt record is neither returned nor treated as absent; peers repair it."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.put(a, "v2")
@@ -150,7 +150,7 @@ def test_corrupt_record_is_quarantined_and_repaired():
 
 def test_auto_put_on_a_wiped_replica_overwrites_without_siblings():
     """A coordinator that lost its disk must not take its empty row as the put's context."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.kill(a)
@@ -164,7 +164,7 @@ def test_auto_put_on_a_wiped_replica_overwrites_without_siblings():
 
 
 def test_equal_replicas_exchange_roots_and_nothing_else():
-    hand = Hand()
+    hand = ManualRing()
     load(hand, 30)
     hand.settle(50)
     hand.sent.clear()
@@ -177,7 +177,7 @@ def test_equal_replicas_exchange_roots_and_nothing_else():
 
 def test_in_flight_write_does_not_trigger_a_key_comparison():
     """A root hash mismatch must persist before keys are compared."""
-    hand = Hand(exchange_ms=100, replica_timeout_ms=10_000)
+    hand = ManualRing(exchange_ms=100, replica_timeout_ms=10_000)
     a, b, c = hand.owners()
     hand.hold = lambda src, dst, message: dst == c and isinstance(message, m.Replicate)
     for i in range(10):
@@ -195,7 +195,7 @@ def test_in_flight_write_does_not_trigger_a_key_comparison():
 
 def test_two_wiped_replicas_do_not_mark_each_other_synced():
     """X1: their root hashes are equal only because both are empty."""
-    hand = Hand(r=1, w=3)
+    hand = ManualRing(r=1, w=3)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     for name in (a, b, c):
@@ -219,7 +219,7 @@ def test_two_wiped_replicas_do_not_mark_each_other_synced():
 def test_replica_that_finds_corruption_during_sync_is_not_a_trusted_source():
     """X1 regression: two of three replicas are corrupt. The first to notice syncs with the second,
     which quarantines its own row during the sync but was still trusted."""
-    hand = Hand(r=1, w=3)
+    hand = ManualRing(r=1, w=3)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     for name in (a, b):
@@ -237,7 +237,7 @@ def test_replica_that_finds_corruption_during_sync_is_not_a_trusted_source():
 # --- ownership changes --------------------------------------------------------------------------
 
 
-def move(hand: Hand, *owners: str) -> None:
+def move(hand: ManualRing, *owners: str) -> None:
     """Move the partition of "k" to `owners`."""
     goal = Goal(1 << ring.BALLOT_BITS, tie_of(owners, ()), owners)
     hand.run(ABSTAIN_MS)
@@ -248,7 +248,7 @@ def move(hand: Hand, *owners: str) -> None:
 
 def test_former_replica_does_not_pull_the_partition_back():
     """Regression: it kept comparing with its former peers and fetched the difference."""
-    hand = Hand(nodes=5, exchange_ms=200)
+    hand = ManualRing(nodes=5, exchange_ms=200)
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
     hand.put(a, "v")
@@ -271,7 +271,7 @@ def test_former_replica_does_not_pull_the_partition_back():
 
 
 def test_new_replica_takes_part_in_anti_entropy():
-    hand = Hand(nodes=5, exchange_ms=200)
+    hand = ManualRing(nodes=5, exchange_ms=200)
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
     move(hand, new, b, c)
@@ -284,7 +284,7 @@ def test_new_replica_takes_part_in_anti_entropy():
 
 def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     """V7: the two must agree on the register before their comparison counts."""
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     a, b, c = hand.owners()
     partition = hand.partition()
     hand.put(a, "v")
@@ -314,7 +314,7 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
 
 def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     """D5: with only the ids, a new replica would hide a value without having its successor."""
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     a, b, c = hand.owners()
     hand.put(a, "w1", put_id="w1")
     hand.put(a, "w2", put_id="w2")
@@ -338,7 +338,7 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
 COMPARING = (m.State, m.StateIs, m.Roots, m.RootsAre, m.Parents, m.Leaves, m.Keys, m.KeysAre)
 
 
-def exchanged(hand: Hand, a: str, b: str) -> tuple[int, int]:
+def exchanged(hand: ManualRing, a: str, b: str) -> tuple[int, int]:
     """Return the bytes that two nodes exchanged, as (comparison, objects)."""
     compared = objects = 0
     for src, dst, msg in hand.sent:
@@ -351,14 +351,14 @@ def exchanged(hand: Hand, a: str, b: str) -> tuple[int, int]:
     return compared, objects
 
 
-def leaves_of(keys: list[str], hand: Hand) -> int:
+def leaves_of(keys: list[str], hand: ManualRing) -> int:
     return len({hand.storage_key(key)[:4] for key in keys})
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 60])
 def test_sync_traffic_is_proportional_to_the_difference(count):
     """With writes paused: at most 2 x (1 kB + 0.6 kB per differing leaf), plus the objects."""
-    hand = Hand(partitions=1, replica_timeout_ms=100_000, exchange_ms=2_500)
+    hand = ManualRing(partitions=1, replica_timeout_ms=100_000, exchange_ms=2_500)
     a, b, c = hand.owners()
     for i in range(300):
         hand.put(a, f"v{i}", key=f"key{i}", ms=2)
@@ -383,7 +383,7 @@ def test_sync_traffic_is_proportional_to_the_difference(count):
 
 def test_superseded_put_ids_are_requested_once_per_peer():
     """Scanning the ids on every request would be too expensive."""
-    hand = Hand(partitions=1, exchange_ms=60)
+    hand = ManualRing(partitions=1, exchange_ms=60)
     a, b, c = hand.owners()
     hand.put(a, "v")
     hand.kill(c)
@@ -415,7 +415,7 @@ def test_responses_match_recent_requests_in_any_order_and_old_ones_are_ignored()
 
 
 def test_idle_replicas_exchange_a_single_hash():
-    hand = Hand(exchange_ms=500)
+    hand = ManualRing(exchange_ms=500)
     load(hand, 30)
     hand.settle(3_000)
     hand.sent.clear()
@@ -425,7 +425,7 @@ def test_idle_replicas_exchange_a_single_hash():
 
 def test_empty_replica_is_filled_by_streaming():
     """A wiped node is filled page by page, without exchanging key lists."""
-    hand = Hand(partitions=1, exchange_rows=8)
+    hand = ManualRing(partitions=1, exchange_rows=8)
     load(hand, 60)
     keys = [f"key{i}" for i in range(60)]
     hand.kill("n2")
@@ -441,7 +441,7 @@ def test_empty_replica_is_filled_by_streaming():
 
 
 def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
-    hand = Hand(partitions=1, exchange_ms=100, replica_timeout_ms=100_000)
+    hand = ManualRing(partitions=1, exchange_ms=100, replica_timeout_ms=100_000)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, msg: dst == c and isinstance(msg, m.Replicate)
     hand.put(a, "missed", key="quiet")
@@ -455,7 +455,7 @@ def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
 
 
 def test_least_recently_synced_partition_is_repaired_first():
-    hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
+    hand = ManualRing(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
     ages = {partition: (partition * 5) % 8 for partition in peer.partition_ids}
@@ -473,7 +473,7 @@ def test_least_recently_synced_partition_is_repaired_first():
 
 
 def test_unsynced_partition_is_repaired_before_differing_ones():
-    hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
+    hand = ManualRing(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
     peer.partition_ids.update({partition: partition for partition in peer.partition_ids})
@@ -493,7 +493,7 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
 
 def test_only_unsynced_partitions_are_compared_between_rounds():
     """Regression: all partitions were compared with all peers in one step, delaying clients."""
-    hand = Hand(exchange_ms=5_000)
+    hand = ManualRing(exchange_ms=5_000)
     hand.run(6_000)
     exchange = hand.nodes["n1"].exchange
     hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
@@ -516,7 +516,7 @@ def test_only_unsynced_partitions_are_compared_between_rounds():
 
 def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
     """Batched root hash requests show that the other peer has nothing more."""
-    hand = Hand(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
+    hand = ManualRing(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
     load(hand, 120, missing_at="n3")
     for name in ("n1", "n2"):
         hand.nodes[name].exchange.throttle.paused = True
@@ -535,7 +535,7 @@ def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
 
 def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     """Regression: a restarted node sent 16 at once and handled all responses in one step."""
-    hand = Hand(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
+    hand = ManualRing(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
     exchange = hand.nodes["n1"].exchange
     for peer in exchange._peers.values():
         peer.differing.update(dict.fromkeys(peer.partition_ids, True))
@@ -558,7 +558,7 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
 
 
 def test_pausing_repair_does_not_stop_an_unsynced_replica():
-    hand = Hand(replica_timeout_ms=100_000, exchange_ms=200)
+    hand = ManualRing(replica_timeout_ms=100_000, exchange_ms=200)
     for node in hand.nodes.values():
         node.exchange.throttle.paused = True
     load(hand, 30, missing_at="n3")
@@ -599,7 +599,7 @@ def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
     assert throttle.ready_at_ms(now) > 1 << 60
 
 
-def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) -> dict:
+def ask_people(hand: ManualRing, name: str, kind: type[m.Message], what: str, **body) -> dict:
     """Send a STATUS or CHANGE request and return the decoded response."""
     more = [msgspec.json.encode(body)] if kind is m.Change else []
     hand.replies.clear()
@@ -609,7 +609,7 @@ def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) 
 
 
 def test_operator_can_inspect_trigger_throttle_and_pause_repair():
-    hand = Hand(partitions=2, exchange_ms=1_000_000, replica_timeout_ms=100_000)
+    hand = ManualRing(partitions=2, exchange_ms=1_000_000, replica_timeout_ms=100_000)
     load(hand, 30, missing_at="n3")
     hand.run(500)
     seen = ask_people(hand, "n1", m.Status, "repair")
@@ -641,7 +641,7 @@ def test_operator_can_inspect_trigger_throttle_and_pause_repair():
 )
 def test_malformed_sync_message_does_not_crash_the_receiver(kind, wrong):
     """Regression: each of these crashed the node that received it."""
-    hand = Hand(exchange_ms=60)
+    hand = ManualRing(exchange_ms=60)
     load(hand, 20, missing_at="n3")
     heard = []
     for _ in range(400):

@@ -18,14 +18,14 @@ from dynamo.embedded.ring import local
 from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
-from tests.support.hand import Hand, never
+from tests.support.hand import ManualRing, never
 from tests.support.moving_ring import Ring
 
 ALL = (b"", None)
 
 
-def filled(count: int = 40, nodes: int = 3, **config) -> tuple[Hand, list[str]]:
-    hand = Hand(nodes=nodes, **config)
+def filled(count: int = 40, nodes: int = 3, **config) -> tuple[ManualRing, list[str]]:
+    hand = ManualRing(nodes=nodes, **config)
     keys = [f"key{i}" for i in range(count)]
     for key in keys:
         hand.put(hand.owners(key)[0], f"v-{key}", key=key, put_id=key, ms=4)
@@ -33,19 +33,19 @@ def filled(count: int = 40, nodes: int = 3, **config) -> tuple[Hand, list[str]]:
     return hand, keys
 
 
-def partition_bounds(hand: Hand, key: str) -> tuple[bytes, bytes]:
+def partition_bounds(hand: ManualRing, key: str) -> tuple[bytes, bytes]:
     return ring.partition_range(hand.partition(key))
 
 
-def gaps(hand: Hand, name: str) -> dict:
+def gaps(hand: ManualRing, name: str) -> dict:
     return hand.nodes[name].inspection.status()["gaps"]
 
 
-def events(hand: Hand, name: str, kind: str) -> list[str]:
+def events(hand: ManualRing, name: str, kind: str) -> list[str]:
     return [str(event[1]) for event in hand.nodes[name].events if event[0] == kind]
 
 
-def settled(hand: Hand, ms: int = 1_500) -> None:
+def settled(hand: ManualRing, ms: int = 1_500) -> None:
     hand.run(ms)
     hand.settle()
     for node in hand.nodes.values():
@@ -192,7 +192,7 @@ def test_write_after_row_loss_uses_a_new_actor_and_overwrites_nothing():
 
 @pytest.mark.parametrize("found_by", ["delivery", "commit", "start"])
 def test_write_in_a_lost_hint_is_restored_by_anti_entropy(found_by):
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     a, b, c = hand.owners()
     (spare,) = [name for name in hand.names if name not in (a, b, c)]
     hand.kill(c)
@@ -284,7 +284,7 @@ def test_lost_merkle_trees_are_rebuilt_from_rows():
 
 def test_increment_is_not_applied_twice_after_the_coordinator_loses_its_row():
     """A delayed message reaches a replica whose later state already includes the increment."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     increment = [[], cv.INCREMENT, 1]
     hand.hold = lambda src, dst, message: (src, dst, type(message)) == (a, b, m.Replicate)

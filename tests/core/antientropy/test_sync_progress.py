@@ -7,13 +7,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.moving_ring import Ring
 
 
 def test_a_page_of_large_values_is_bounded_in_bytes():
     """Regression: size was checked only after 64 rows, so an empty replica never filled."""
-    hand = Hand(partitions=1)
+    hand = ManualRing(partitions=1)
     for i in range(12):
         hand.put("n1", "v" * 300_000, key=f"k{i}", put_id=f"k{i}", ms=6)
     hand.kill("n3")
@@ -48,7 +48,7 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
 
 def test_response_requested_before_becoming_unsynced_is_ignored():
     """V7 regression: a replica became synced without learning its peers' ballot promises."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     node = hand.nodes[a]
     hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
@@ -67,7 +67,7 @@ def test_response_requested_before_becoming_unsynced_is_ignored():
 
 def test_corrupt_row_does_not_truncate_a_page():
     """Regression: the retry got only the leftover byte budget, and skipped the other rows."""
-    hand = Hand(partitions=1)
+    hand = ManualRing(partitions=1)
     for i in range(6):
         hand.put("n1", "v" * 200_000, key=f"k{i}", put_id=f"k{i}", ms=6)
     storage_keys = sorted(hand.storage_key(f"k{i}") for i in range(6))
@@ -83,7 +83,7 @@ def test_corrupt_row_does_not_truncate_a_page():
 
 
 def test_replica_is_refilled_when_each_page_takes_five_seconds():
-    hand = Hand(partitions=1)
+    hand = ManualRing(partitions=1)
     for i in range(4):
         hand.put("n1", f"v{i}", key=f"k{i}", put_id=f"k{i}", ms=6)
     hand.kill("n3")

@@ -19,7 +19,7 @@ from dynamo.core.values import dvv, newest
 from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, CrdtState, encode
 from dynamo.testing import FakeClient
 from tests.support.cluster_state import cluster_state
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 DEFAULT = b"default".hex()
 ME = Member("n1", "10.0.0.1", 7001, 7101)
@@ -97,13 +97,13 @@ def test_the_number_of_buckets_with_properties_is_bounded():
 # --- effect on requests ---------------------------------------------------------------------------
 
 
-def with_properties(nodes: int = 3, **wanted: Any) -> Hand:
-    hand = Hand(nodes)
+def with_properties(nodes: int = 3, **wanted: Any) -> ManualRing:
+    hand = ManualRing(nodes)
     give(hand, **wanted)
     return hand
 
 
-def give(hand: Hand, **wanted: Any) -> None:
+def give(hand: ManualRing, **wanted: Any) -> None:
     """Set properties on one node and wait until all nodes have them."""
     body = json.dumps({"bucket": DEFAULT, "set": wanted}).encode()
     hand._req += 1
@@ -184,7 +184,7 @@ def test_typed_bucket_rejects_a_malformed_payload(payload):
 # --- last write wins ------------------------------------------------------------------------------
 
 
-def split_writes(hand: Hand) -> tuple[str, str, str]:
+def split_writes(hand: ManualRing) -> tuple[str, str, str]:
     """Write `here` on one side of a network partition, then `there` on the other."""
     a, b, c = hand.owners()
     hand.put(a, "first")
@@ -244,7 +244,7 @@ def test_later_write_supersedes_a_value_with_a_future_timestamp():
 
 
 def test_last_write_wins_applies_on_a_fallback_node():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     give(hand, conflicts="newest")
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -269,7 +269,7 @@ def test_duplicate_of_a_replaced_write_disappears_after_sync():
 
 
 def test_last_write_wins_blind_puts_do_not_hit_the_sibling_limit():
-    hand = Hand(siblings_max=2)
+    hand = ManualRing(siblings_max=2)
     give(hand, conflicts="newest")
     a = hand.owners()[0]
     for number in range(4):

@@ -25,13 +25,13 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.sim.campaigns import gossiping
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import CLUSTER, Hand
+from tests.support.hand import CLUSTER, ManualRing
 
 SPOKEN = (m.Gossip, m.Buckets, m.Items)
 
 
-class Ring(Hand):
-    """A `Hand` that routes frames to the address that the sender has for a node.
+class Ring(ManualRing):
+    """A `ManualRing` that routes frames to the address that the sender has for a node.
 
     Nodes can join through a seed and change their addresses.
     """

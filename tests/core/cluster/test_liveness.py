@@ -19,7 +19,7 @@ from dynamo.core.cluster.failure_detector import (
     FailureDetector,
 )
 from tests.support.failure_detector import CONFIG, watching
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 class Watch:
@@ -95,7 +95,7 @@ def test_send_failure_makes_a_peer_suspect_immediately():
 
 def test_failure_detection_never_changes_partition_ownership():
     """L1: liveness affects only the choice of fallback nodes and the read order."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     before = list(hand.nodes["n1"].table.registers)
     for name in ("n2", "n3", "n4"):
         hand.kill(name)
@@ -106,7 +106,7 @@ def test_failure_detection_never_changes_partition_ownership():
 
 
 def test_reads_prefer_replicas_that_are_not_suspect():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v")
     hand.nodes[a].on_send_failed(b)
@@ -116,7 +116,7 @@ def test_reads_prefer_replicas_that_are_not_suspect():
 
 
 def test_next_due_time_is_within_one_probe_interval():
-    hand = Hand()
+    hand = ManualRing()
     node = hand.nodes["n1"]
     for _ in range(50):
         due = node.next_due_ms()
@@ -126,7 +126,7 @@ def test_next_due_time_is_within_one_probe_interval():
 
 def test_configured_member_list_does_not_change_an_existing_ring():
     """R1: deriving owners from a changed list would send requests to the wrong nodes."""
-    hand = Hand()
+    hand = ManualRing()
     registers = list(hand.nodes["n1"].table.registers)
     hand.put("n1", "v")
     hand.kill("n1")
@@ -331,7 +331,7 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
     """With `peers_not_up` at zero, liveness checks are skipped and it would always be asked
     first.
     """
-    hand = Hand(nodes=4)
+    hand = ManualRing(nodes=4)
     node = hand.nodes["n1"]
     hand.run(50)
     assert node.detector.peers_not_up == 0

@@ -13,7 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import goals, primaries, ring
 from dynamo.core.cluster.planner import Members, Owners, plan, tie_of
 from dynamo.core.cluster.primaries import assign
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.moving_ring import Ring
 from tests.support.ring_changes import change, commit
 
@@ -30,7 +30,7 @@ def loads(table: list[Owners]) -> Counter[str]:
     return Counter(owners[0] for owners in table)
 
 
-def tables(hand: Hand) -> list[list[Owners]]:
+def tables(hand: ManualRing) -> list[list[Owners]]:
     return [goals.present(node.cluster) for node in hand.nodes.values()]
 
 
@@ -100,7 +100,7 @@ def test_an_upgraded_ring_changes_primaries_by_commit_without_copying() -> None:
 
 def test_primaries_stay_while_a_member_runs_an_older_release() -> None:
     with legacy_bootstrap():
-        hand = Hand(3)
+        hand = ManualRing(3)
     hand.nodes["n1"].gossip.releases.heard("n3", 1)
     assert "nothing is staged" in change(hand, "n1", "plan")[1]["error"]
 

@@ -10,13 +10,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.releases import LEVEL, SINCE, Releases
 from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET
 from dynamo.core.version import FIRST_VERSION, VERSION
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 GOSSIP = (m.Gossip, m.Buckets, m.Items)
 HOUR_MS = 3_600_000
 
 
-class Mixed(Hand):
+class Mixed(ManualRing):
     """A ring in which some nodes omit their release from gossip, as the first release does."""
 
     def __init__(self, *old: str) -> None:
@@ -118,7 +118,7 @@ def test_retry_is_exempt_from_the_release_check() -> None:
 
 
 def test_release_of_a_non_member_is_ignored_and_extreme_levels_are_clamped() -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     releases = Releases(hand.nodes["n1"].cluster)
     releases.heard("nobody", 0)
     assert releases.level("nobody") == LEVEL

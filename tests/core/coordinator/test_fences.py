@@ -18,7 +18,7 @@ from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.coordinator import epoch_check
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.routing import Routing
-from tests.support.hand import Hand, value_id
+from tests.support.hand import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 
@@ -28,7 +28,7 @@ REQUESTS = (
 )
 
 
-class Still(Hand):
+class Still(ManualRing):
     """A ring with moves frozen: key "k" is on a, b and c, and d is about to replace c.
 
     `r0` to `r3` are the ownership registers for the four phases of the move.
@@ -335,7 +335,7 @@ def test_put_started_in_phase_0_is_retargeted_to_phase_2():
     assert hand.nodes[hand.a].stats["puts_retargeted"] in (1, 2)
 
 
-def two_phases_behind() -> tuple[Hand, m.Message | None]:
+def two_phases_behind() -> tuple[ManualRing, m.Message | None]:
     """Put through a, which is stuck in phase 0 while the others are in phase 2."""
     hand = Still()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)

@@ -7,14 +7,14 @@ from collections import Counter
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.pacing import HEAVY_BYTES, QUEUE_SHARE
 from dynamo.core.values import convergent as cv
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 COUNT = [[[cv.COUNTER, "n"]], cv.INCREMENT, 1]
 
 
-def burst(count: int, timeout_ms: int = 1000, **config: int) -> tuple[Hand, str]:
+def burst(count: int, timeout_ms: int = 1000, **config: int) -> tuple[ManualRing, str]:
     """A ring with a large map, and increments that will all arrive in the next step."""
-    hand = Hand(3, timeout_ms_max=1000, **config)
+    hand = ManualRing(3, timeout_ms_max=1000, **config)
     hand.run(1000)
     node = hand.owners()[0]
     hand.update(node, cv.MAP, [[[cv.REGISTER, "r"]], cv.WRITE, bytes(HEAVY_BYTES)], put_id="big")
@@ -24,7 +24,7 @@ def burst(count: int, timeout_ms: int = 1000, **config: int) -> tuple[Hand, str]
     return hand, node
 
 
-def outcomes(hand: Hand) -> Counter[object]:
+def outcomes(hand: ManualRing) -> Counter[object]:
     return Counter(r.code if isinstance(r, m.Failed) else "ok" for r in hand.replies)
 
 

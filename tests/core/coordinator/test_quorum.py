@@ -7,11 +7,11 @@ import pytest
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def test_put_is_acknowledged_at_w_and_reaches_every_replica():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     answer = hand.put(a, "v")
     assert (type(answer), answer.values, answer.stand_ins) == (m.PutOk, [], [])
@@ -22,7 +22,7 @@ def test_put_is_acknowledged_at_w_and_reaches_every_replica():
 
 
 def test_get_sends_a_digest_to_one_other_replica():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v")
     hand.sent.clear()
@@ -34,7 +34,7 @@ def test_get_sends_a_digest_to_one_other_replica():
 
 
 def test_an_absent_key_has_a_context_that_a_put_can_use():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     answer = hand.get(a)
     assert (type(answer), answer.values) == (m.GetOk, [])
@@ -42,7 +42,7 @@ def test_an_absent_key_has_a_context_that_a_put_can_use():
 
 
 def test_a_delete_hides_the_value_and_a_put_over_it_shows_the_new_one():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     seen = hand.put(a, "v1").context
     gone = hand.delete(a, "d", mode=m.CAUSAL, context=seen)
@@ -53,7 +53,7 @@ def test_a_delete_hides_the_value_and_a_put_over_it_shows_the_new_one():
 
 
 def test_a_blind_delete_removes_nothing():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     hand.put(a, "v1")
     answer = hand.delete(a, "d", mode=m.BLIND)
@@ -62,7 +62,7 @@ def test_a_blind_delete_removes_nothing():
 
 
 def test_expired_value_is_hidden_but_still_stored():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1", ttl_ms=50)
     assert hand.read(b) == ["v1"]
@@ -73,7 +73,7 @@ def test_expired_value_is_hidden_but_still_stored():
 
 @pytest.mark.parametrize(("r", "counted"), [(1, 1), (m.QUORUM, 2), (m.ALL, 3), (m.DEFAULT, 2)])
 def test_read_waits_for_r_replicas(r, counted):
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     hand.put(a, "v")
     answer = hand.get(a, r=r)
@@ -82,7 +82,7 @@ def test_read_waits_for_r_replicas(r, counted):
 
 @pytest.mark.parametrize("levels", [{"w": 4}, {"pw": 4}, {"w": -7}])
 def test_impossible_consistency_level_is_rejected_without_writing(levels):
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     answer = hand.put(a, "v", **levels)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.INVALID, 0)
@@ -91,7 +91,7 @@ def test_impossible_consistency_level_is_rejected_without_writing(levels):
 
 
 def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "v1")
@@ -109,7 +109,7 @@ def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
 
 
 def test_repair_first_read_waits_for_read_repair():
-    hand = Hand(exchange_ms=1_000_000)
+    hand = ManualRing(exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
     hand.put(a, "v1")
@@ -123,7 +123,7 @@ def test_repair_first_read_waits_for_read_repair():
 
 
 def test_with_two_replicas_down_sloppy_put_succeeds_and_strict_put_fails():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     hand.kill(b)
     hand.kill(c)
@@ -140,7 +140,7 @@ def test_with_two_replicas_down_sloppy_put_succeeds_and_strict_put_fails():
 
 
 def test_sloppy_read_counts_a_hint_on_a_fallback_node():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     hand.kill(b)
     hand.kill(c)
@@ -152,7 +152,7 @@ def test_sloppy_read_counts_a_hint_on_a_fallback_node():
 
 
 def test_non_replica_forwards_each_request_once():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
     assert isinstance(hand.put(spare, "v1"), m.PutOk)
@@ -162,7 +162,7 @@ def test_non_replica_forwards_each_request_once():
 
 
 def test_forward_to_an_unresponsive_replica_is_retried_on_the_next():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
     hand.lose = lambda src, dst, message: dst == owners[0]
@@ -174,7 +174,7 @@ def test_forward_to_an_unresponsive_replica_is_retried_on_the_next():
 
 def test_read_is_hedged_before_a_short_deadline():
     """I13 regression: the hedge delay, which follows p99, ran past the deadline."""
-    hand = Hand(hedge_ms_max=200)
+    hand = ManualRing(hedge_ms_max=200)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     for deaf in (b, c):
@@ -184,7 +184,7 @@ def test_read_is_hedged_before_a_short_deadline():
 
 def test_forwarding_leaves_time_for_a_second_replica_under_a_short_deadline():
     """I13 regression: a replica that could send but not receive stayed UP and used up the time."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
     hand.put(owners[0], "v1")
@@ -194,7 +194,7 @@ def test_forwarding_leaves_time_for_a_second_replica_under_a_short_deadline():
 
 
 def test_unresponsive_replica_gets_a_fallback_after_the_replica_timeout():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst == b
     hand.put(a, "v1", ms=170)
@@ -205,7 +205,7 @@ def test_unresponsive_replica_gets_a_fallback_after_the_replica_timeout():
 
 
 def test_oversized_value_or_key_is_rejected_with_size_and_limit():
-    hand = Hand(value_bytes_max=100, key_bytes_max=10)
+    hand = ManualRing(value_bytes_max=100, key_bytes_max=10)
     a = hand.owners()[0]
     answer = hand.put(a, "x" * 101, put_id="x")
     assert (answer.code, answer.text) == (m.TOO_LARGE, "the value has 101 bytes; the limit is 100")
@@ -214,7 +214,7 @@ def test_oversized_value_or_key_is_rejected_with_size_and_limit():
 
 
 def test_a_full_disk_refuses_puts_and_keeps_reads_and_deletes():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     seen = hand.put(a, "v1").context
     hand.stores[a].disk_full = True
@@ -227,14 +227,14 @@ def test_a_full_disk_refuses_puts_and_keeps_reads_and_deletes():
 
 
 def test_durable_write_to_an_in_memory_node_is_rejected():
-    hand = Hand()
+    hand = ManualRing()
     answer = hand.put(hand.owners()[0], "v", flags=m.SLOPPY | m.DURABLE)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
 
 
 def test_acknowledgement_from_before_a_restart_is_ignored():
     """C1: late acknowledgements after a restart do not count toward another operation."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
     hand.put(a, "v1", ms=5)
@@ -251,7 +251,7 @@ def test_acknowledgement_from_before_a_restart_is_ignored():
 
 
 def test_client_message_from_a_peer_and_vice_versa_are_dropped():
-    hand = Hand()
+    hand = ManualRing()
     node = hand.nodes["n1"]
     hand.flying.append(("client", "n1", m.Ping(1)))
     hand.flying.append(("n2", "n1", m.Ring(1, 1000, 0)))
@@ -260,7 +260,7 @@ def test_client_message_from_a_peer_and_vice_versa_are_dropped():
 
 
 def test_a_malformed_object_from_a_peer_changes_nothing():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     for obj in (b"junk", b"\x91\x93\xc4\x01a\x01\x90", b"\xdf\xff\xff\xff\xff"):
@@ -276,7 +276,7 @@ def test_a_malformed_object_from_a_peer_changes_nothing():
 
 def test_acknowledgement_from_before_a_disk_wipe_is_ignored():
     """C1: the boot counter resets with the disk, but request ids must not repeat."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == a
     hand.put(a, "v1", ms=5)
@@ -295,7 +295,7 @@ def test_acknowledgement_from_before_a_disk_wipe_is_ignored():
 
 def test_second_replicas_rejection_is_not_returned_while_the_first_is_pending():
     """C1 regression: a put that had been applied was reported as not applied."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
     hand.hold = lambda src, dst, message: src == owners[0] and isinstance(message, m.Forwarded)
@@ -313,7 +313,7 @@ def test_second_replicas_rejection_is_not_returned_while_the_first_is_pending():
 
 
 def test_unsynced_replica_does_not_count_toward_pr():
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.kill(a)
@@ -326,7 +326,7 @@ def test_unsynced_replica_does_not_count_toward_pr():
 
 
 def test_unsynced_replica_is_read_last_for_one_second():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "v1")
@@ -349,7 +349,7 @@ def test_unsynced_replica_is_read_last_for_one_second():
 
 def test_hedge_timer_does_not_cut_read_repair_short():
     """Regression: the hedge timer abandoned repairs a millisecond after they were sent."""
-    hand = Hand(exchange_ms=1_000_000, hedge_ms_max=6)
+    hand = ManualRing(exchange_ms=1_000_000, hedge_ms_max=6)
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "1", mode=m.BLIND)
@@ -365,7 +365,7 @@ def test_hedge_timer_does_not_cut_read_repair_short():
 
 def test_read_of_all_replicas_retries_after_a_lost_response():
     """Regression: after one lost response, a read at r=3 waited until its deadline."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.lose = lambda src, dst, message: isinstance(message, m.Fetched) and src == b
@@ -379,7 +379,7 @@ def test_read_of_all_replicas_retries_after_a_lost_response():
 @pytest.mark.parametrize("via", [0, 1])
 def test_read_of_all_replicas_retries_an_unsynced_replica(via):
     """Regression: a replica became synced 20 ms after it was asked, and was not asked again."""
-    hand = Hand()
+    hand = ManualRing()
     owners = hand.owners()
     back = owners[1]
     hand.put(owners[0], "v1")
@@ -398,7 +398,7 @@ def test_read_of_all_replicas_retries_an_unsynced_replica(via):
 
 def test_read_fails_fast_when_too_few_replicas_are_reachable():
     """Regression: the client kept waiting although every reachable node had responded."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     spare = next(name for name in hand.names if name not in (a, b, c))
@@ -412,7 +412,7 @@ def test_read_fails_fast_when_too_few_replicas_are_reachable():
 
 def test_hint_does_not_count_toward_pr():
     """PR counts only real replicas. The single replica is unreachable, but not yet DOWN."""
-    hand = Hand(nodes=3, n=1)
+    hand = ManualRing(nodes=3, n=1)
     (owner,) = hand.owners()
     spare = next(name for name in hand.names if name != owner)
     hand.lose = lambda src, dst, message: owner in (src, dst)
@@ -428,7 +428,7 @@ def test_hint_does_not_count_toward_pr():
 
 
 def test_direct_read_returns_the_local_row_and_the_required_quorum():
-    hand = Hand(4)
+    hand = ManualRing(4)
     a, b, c = hand.owners()
     (spare,) = {*hand.names} - {a, b, c}
     hand.put(a, "v")
@@ -448,7 +448,7 @@ def test_direct_read_returns_the_local_row_and_the_required_quorum():
 
 
 def test_unsynced_replica_coordinates_a_direct_read():
-    hand = Hand()
+    hand = ManualRing()
     a, *_ = hand.owners()
     hand.put(a, "v")
     hand.nodes[a].replica.identity.set_synced(hand.partition(), False)

@@ -14,13 +14,13 @@ from dynamo.core.cluster.membership_ops import Refusal, _check_newcomer
 from dynamo.core.coordinator import group_pages
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 HEAD = groups.prefix(b"default", b"ada")
 WHOLE = m.Span(b"", sort_keys.END, False, 100)
 
 
-class Grouped(Hand):
+class Grouped(ManualRing):
     """A ring whose keys are all in one group."""
 
     def full(self, key: str = "k") -> bytes:

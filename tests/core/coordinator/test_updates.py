@@ -11,19 +11,19 @@ from dynamo.core.base import messages as m
 from dynamo.core.rows.put_ids import EXPIRE_BATCH_MIN, EXPIRE_EVERY_MS
 from dynamo.core.values import convergent, dvv
 from dynamo.core.values.convergent import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 BY_ONE = [[], INCREMENT, 1]
 
 
-def at_work(nodes: int = 3, **config: Any) -> Hand:
+def at_work(nodes: int = 3, **config: Any) -> ManualRing:
     """Return a ring that has been up for longer than the maximum request timeout."""
-    hand = Hand(nodes, timeout_ms_max=1000, **config)
+    hand = ManualRing(nodes, timeout_ms_max=1000, **config)
     hand.run(1000)
     return hand
 
 
-def count(hand: Hand, via: str, name: str, **options: Any) -> m.Message | None:
+def count(hand: ManualRing, via: str, name: str, **options: Any) -> m.Message | None:
     return hand.update(via, COUNTER, BY_ONE, put_id=name, **options)
 
 
@@ -202,7 +202,7 @@ def test_non_replica_forwards_an_increment_to_only_one_replica():
     assert hand.merged(owners[0]) == 1
 
 
-def add(hand: Hand, via: str, element: bytes, **options: Any) -> m.Message | None:
+def add(hand: ManualRing, via: str, element: bytes, **options: Any) -> m.Message | None:
     return hand.update(via, SET, [[], ADD, element], **options)
 
 
@@ -264,7 +264,7 @@ def test_deleted_counter_restarts_from_zero():
     assert hand.merged(b, r=3) == 1
 
 
-def seen_of(hand: Hand, via: str, element: bytes) -> list[Any]:
+def seen_of(hand: ManualRing, via: str, element: bytes) -> list[Any]:
     """Return the dots that a client has read for an element, as a remove sends them."""
     state = convergent.decode(hand.get(via, ms=100).values[0][1])
     leaf = state.store.get(element, {}) if state.kind == SET else state.store
@@ -337,7 +337,7 @@ NONE = [
 @pytest.mark.parametrize("payload", NONE, ids=range(len(NONE)))
 def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
     """An unhashable type or deeply nested lists must not crash the node."""
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     if not flags & m.UPDATE:
         payload = convergent.CRDT_TAG + payload
@@ -374,7 +374,7 @@ def test_put_ids_expire_in_bounded_batches():
 
 def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
     """A newly started ring has no earlier ids, but a first attempt needs none."""
-    hand = Hand()
+    hand = ManualRing()
     hand.run(1000)
     a = hand.owners()[0]
     message = m.Put(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def test_in_flight_hints_per_target_are_bounded_in_bytes():
     """Regression: on a slow link, a window of large hints timed out and was resent."""
-    hand = Hand(hint_batch_bytes=100_000)
+    hand = ManualRing(hint_batch_bytes=100_000)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(400)
@@ -27,7 +27,7 @@ def test_in_flight_hints_per_target_are_bounded_in_bytes():
 
 
 def test_undeliverable_hint_does_not_block_others():
-    hand = Hand(hint_batch_bytes=50_000, background_timeout_ms=300)
+    hand = ManualRing(hint_batch_bytes=50_000, background_timeout_ms=300)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(400)

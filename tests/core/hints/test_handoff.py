@@ -12,16 +12,16 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
-from tests.support.hand import Hand, value_id
+from tests.support.hand import ManualRing, value_id
 
 
-def spare_of(hand: Hand) -> str:
+def spare_of(hand: ManualRing) -> str:
     return next(name for name in hand.names if name not in hand.owners())
 
 
-def away(nodes: int = 4, **config) -> tuple[Hand, str, str]:
+def away(nodes: int = 4, **config) -> tuple[ManualRing, str, str]:
     """Return a ring with the last replica of "k" marked down, that replica and its fallback."""
-    hand = Hand(nodes=nodes, exchange_ms=1_000_000, **config)
+    hand = ManualRing(nodes=nodes, exchange_ms=1_000_000, **config)
     hint_target = hand.owners()[2]
     hand.kill(hint_target)
     hand.run(500)
@@ -51,7 +51,7 @@ def test_repeated_writes_to_a_key_share_one_hint():
 
 def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
     """Over the limit, every write's hint is refused and the target is left to anti-entropy."""
-    hand = Hand(nodes=3, exchange_ms=1_000_000, hint_bytes_max=1)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000, hint_bytes_max=1)
     hint_target = hand.owners()[2]
     hand.kill(hint_target)
     hand.run(500)
@@ -105,7 +105,7 @@ def test_refused_hint_is_requested_again_if_needed_for_w():
     assert hand.nodes[spare].stats["hints_refused"] == 1
 
 
-def lost_acknowledgement() -> tuple[Hand, str]:
+def lost_acknowledgement() -> tuple[ManualRing, str]:
     hand, hint_target, spare = away()
     hand.put(hand.owners()[0], "v1")
     hand.start(hint_target)
@@ -131,9 +131,9 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
     assert hand.hints(spare) == 0, "the injected bug deletes the undelivered hint"
 
 
-def own_hint_in_flight() -> tuple[Hand, str, str]:
+def own_hint_in_flight() -> tuple[ManualRing, str, str]:
     """Return a ring that holds back the acknowledgement of a hint, its holder and its target."""
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, _, hint_target = hand.owners()
     hand.kill(hint_target)
     hand.run(500)
@@ -204,7 +204,7 @@ def test_hints_are_delivered_after_the_fallback_restarts():
 
 
 def test_coordinator_keeps_a_hint_marker_when_there_is_no_fallback():
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(500)
@@ -367,7 +367,7 @@ def test_delivery_window_shrinks_under_client_load(monkeypatch, slowed, at_once)
 
 @pytest.mark.parametrize("owners_back", [1, 3])
 def test_write_coordinated_by_a_fallback_is_handed_off_to_every_replica(owners_back):
-    hand = Hand(nodes=4, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=4, exchange_ms=1_000_000)
     owners = hand.owners()
     spare = spare_of(hand)
     for name in owners:
@@ -386,7 +386,7 @@ def test_write_coordinated_by_a_fallback_is_handed_off_to_every_replica(owners_b
 
 
 def test_boot_counter_is_stored_and_incremented():
-    hand = Hand()
+    hand = ManualRing()
     assert hand.nodes["n1"].inspection.status()["boot"] == 1
     hand.kill("n1")
     assert hand.start("n1").inspection.status()["boot"] == 2
@@ -396,7 +396,7 @@ def test_boot_counter_is_stored_and_incremented():
 # --- Targets that no longer own the partition (H5) ------------------------------------------------
 
 
-def give(hand: Hand, owners: tuple[str, ...], key: str = "k") -> None:
+def give(hand: ManualRing, owners: tuple[str, ...], key: str = "k") -> None:
     """Tell every node that `owners` own the key's partition."""
     partition = hand.partition(key)
     for node in hand.nodes.values():
@@ -404,13 +404,13 @@ def give(hand: Hand, owners: tuple[str, ...], key: str = "k") -> None:
         node.cluster.adopt(partition, ring.proposal(held.round + 1, ring.DONE, owners, ()))
 
 
-def remove(hand: Hand, name: str) -> None:
+def remove(hand: ManualRing, name: str) -> None:
     for node in hand.nodes.values():
         ver = node.cluster.wishes[name].ver + 1
         node.cluster.change("w/" + name, DesiredStatus(ver, REMOVED, 1, FORCED))
 
 
-def balanced(hand: Hand, name: str) -> bool:
+def balanced(hand: ManualRing, name: str) -> bool:
     """Return whether every hint created has been delivered or rerouted, or is still pending."""
     node = hand.nodes[name]
     stats, pending = node.stats, sum(node.hints.counts().values())
@@ -497,7 +497,7 @@ def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(to_reroute):
 
 def test_rerouted_hint_marker_sends_the_local_row_to_all_replicas(monkeypatch):
     """A marker from `add_own` holds no object; it refers to the node's own row."""
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(500)
@@ -515,7 +515,7 @@ def test_rerouted_hint_marker_sends_the_local_row_to_all_replicas(monkeypatch):
 
 def test_hint_marker_for_a_corrupt_row_is_left_to_anti_entropy():
     """If an empty object were sent, the target would acknowledge it and the marker be deleted."""
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(500)
@@ -534,7 +534,7 @@ def test_hint_marker_for_a_corrupt_row_is_left_to_anti_entropy():
 
 
 def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     seen = hand.put(a, "v1").context
     hand.kill(c)
@@ -579,7 +579,7 @@ def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
 
 def test_hint_added_to_a_marker_includes_the_local_row():
     """The reverse order: a replica that holds a marker becomes a fallback."""
-    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.run(500)
@@ -686,7 +686,7 @@ def test_corrupt_hint_does_not_block_rerouting(to_reroute):
 
 def test_hint_with_only_superseded_ids_does_not_count_toward_r():
     """I6 regression: a read through a fallback returned nothing for a key that had a value."""
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     spare = next(name for name in hand.names if name not in (a, b, c))
     ver, phase = hand.nodes[a].table.registers[hand.partition()][:2]

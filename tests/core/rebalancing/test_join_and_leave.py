@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.moving_ring import Ring
 
 
@@ -28,7 +28,7 @@ class Wide(Ring):
     """A ring with N=5 and no periodic anti-entropy, so that only moves transfer rows."""
 
     def __init__(self) -> None:
-        Hand.__init__(self, 5, n=5, partitions=4, gossip_ms=50, exchange_ms=1_000_000)
+        ManualRing.__init__(self, 5, n=5, partitions=4, gossip_ms=50, exchange_ms=1_000_000)
         self.run(ABSTAIN_MS)
         self.tasks = 0
 

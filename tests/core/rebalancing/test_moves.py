@@ -18,7 +18,7 @@ from dynamo.core.rows import recount
 from dynamo.core.safety import paxos
 from dynamo.core.values.convergent import COUNTER, INCREMENT
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.moving_ring import STAGES, Ring
 
 pytestmark = pytest.mark.thorough
@@ -44,7 +44,7 @@ def test_move_switches_within_twelve_message_delays_without_timers():
 
 
 def test_empty_partition_switches_in_eight_message_delays():
-    hand = Hand(nodes=5)
+    hand = ManualRing(nodes=5)
     hand.run(paxos.ABSTAIN_MS)
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
@@ -405,7 +405,7 @@ def at_work() -> Ring:
     return hand
 
 
-def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | None:
+def increment(hand: ManualRing, via: str, name: str, attempt: int = 0) -> m.Message | None:
     """Increment "hits". A retry has only a little of the original timeout left."""
     return hand.update(
         via,
@@ -503,7 +503,7 @@ def test_completed_moves_to_conflicting_goals_back_off():
 # --- network partitions ---------------------------------------------------------------------------
 
 
-def split(hand: Hand, *names: str) -> None:
+def split(hand: ManualRing, *names: str) -> None:
     hand.isolate(*names)
 
 

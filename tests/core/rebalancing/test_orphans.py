@@ -16,7 +16,7 @@ from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -24,7 +24,7 @@ TELLING = (m.Gossip, m.Buckets, m.Items)
 OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 
 
-class Ring(Hand):
+class Ring(ManualRing):
     """Six nodes and one partition, owned by n1, n2 and n3. Only `RowHandover` transfers rows.
 
     Whenever a node drops rows, every replica is checked for them (O1).

@@ -10,12 +10,12 @@ import pytest
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def history(seed: int) -> list[Any]:
     """Return every state of a key under changing coordinators, stale contexts and lost messages."""
-    hand, rng = Hand(3), random.Random(seed)
+    hand, rng = ManualRing(3), random.Random(seed)
     replicas = [node.replica for node in hand.nodes.values()]
     partition, storage_key = hand.partition(), hand.storage_key()
     contexts: list[dvv.Context] = []
@@ -52,7 +52,7 @@ def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPat
 def test_a_key_with_earlier_coordinators_needs_no_full_merge(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    hand = Hand(3)
+    hand = ManualRing(3)
     for name in hand.names:
         hand.put(name, name, context=hand.context(name))
     context = hand.context("n3")

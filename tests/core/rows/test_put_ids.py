@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
     """D5: an id marked superseded by a replicated write is valid only while that row exists."""
-    hand = Hand()
+    hand = ManualRing()
     a, b, c = hand.owners()
     hand.put(a, "acked")
     seen = hand.get(a).context
@@ -34,7 +34,7 @@ def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
 
 def test_duplicate_of_a_superseded_put_stays_hidden_after_a_restart():
     """D5: a node must remember a superseded id for as long as the row holds its value."""
-    hand = Hand(timeout_ms_max=200)
+    hand = ManualRing(timeout_ms_max=200)
     a, b, c = hand.owners()
     hand.isolate(a)
     hand.run(400)
@@ -54,7 +54,7 @@ def test_duplicate_of_a_superseded_put_stays_hidden_after_a_restart():
 
 
 def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
-    hand = Hand(timeout_ms_max=200)
+    hand = ManualRing(timeout_ms_max=200)
     a, b, c = hand.owners()
     hand.isolate(a)
     hand.run(400)

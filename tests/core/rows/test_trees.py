@@ -18,7 +18,7 @@ from dynamo.core.rows import recount
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, MerkleTree, MerkleTrees
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import CLUSTER, Hand
+from tests.support.hand import CLUSTER, ManualRing
 
 PARTITIONS = 4
 KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in range(24)]
@@ -146,8 +146,8 @@ def test_tree_takes_at_most_forty_kilobytes():
 # --- across restarts ------------------------------------------------------------------------------
 
 
-def filled(rows: int = 300) -> Hand:
-    hand = Hand(nodes=1, partitions=PARTITIONS)
+def filled(rows: int = 300) -> ManualRing:
+    hand = ManualRing(nodes=1, partitions=PARTITIONS)
     for i in range(rows):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
     hand.run(10)
@@ -158,7 +158,7 @@ def packed(node: Node) -> dict[int, bytes]:
     return node.replica.trees.pack()
 
 
-def again(hand: Hand) -> Node:
+def again(hand: ManualRing) -> Node:
     """Start a new node on the same store."""
     return Node(
         hand.config,
@@ -274,7 +274,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
     """Regression: all replicas were unsynced, and client load throttled their rebuilds."""
     grown = []
     for others_too in (False, True):
-        hand = Hand(partitions=2)
+        hand = ManualRing(partitions=2)
         for i in range(40):
             hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
         hand.kill("n1")
@@ -297,7 +297,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
 
 def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch):
     """M3: an incomplete tree proves nothing, either to its own node or to a peer."""
-    hand = Hand(partitions=1)
+    hand = ManualRing(partitions=1)
     for i in range(30):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
     monkeypatch.setattr(recount, "SLICE_ROWS", 1)
@@ -320,7 +320,7 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
 
 def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypatch):
     """M3: the partition's tree is completed while a request without it is in flight."""
-    hand = Hand(partitions=1)
+    hand = ManualRing(partitions=1)
     hand.put("n1", "here")
     hand.isolate("n1")
     hand.put("n2", "not at n1", key="other", ms=900)

@@ -12,11 +12,11 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import CLUSTER, Hand
+from tests.support.hand import CLUSTER, ManualRing
 
 
-class Twins(Hand):
-    """A `Hand` in which several processes can share a name, each at its own address.
+class Twins(ManualRing):
+    """A `ManualRing` in which several processes can share a name, each at its own address.
 
     `nodes` is keyed by handle. Frames go to the address that the sender has for a node.
     """

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dynamo.core.safety.rollback import BEAT_ROUNDS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
 def test_rollback_is_detected_while_one_of_two_peers_is_down():
     """D6: a disk restored to a state from that period must still be recognized as old."""
-    hand = Hand(gossip_ms=20)
+    hand = ManualRing(gossip_ms=20)
     a, b, c = hand.owners()
     hand.kill(c)
     hand.kill(a)

@@ -10,16 +10,16 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, Rollback
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 
-def old_copy(starts: int = 1) -> tuple[Hand, str]:
+def old_copy(starts: int = 1) -> tuple[ManualRing, str]:
     """Snapshot a's disk, write v1 and v2, restart a `starts` times, and restore the snapshot.
 
     Peers hold (a,3), and the restored disk continues from (a,1). With `starts` 0, only the
     heartbeat reveals the rollback.
     """
-    hand = Hand(gossip_ms=20)
+    hand = ManualRing(gossip_ms=20)
     a, b, c = hand.owners()
     hand.put(a, "v0")
     copy = hand.stores[a].snapshot()
@@ -36,7 +36,7 @@ def old_copy(starts: int = 1) -> tuple[Hand, str]:
     return hand, a
 
 
-def written_after(hand: Hand, a: str) -> list[str]:
+def written_after(hand: ManualRing, a: str) -> list[str]:
     """Write v3 blindly through a and read it from another replica. It should supersede nothing."""
     answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
     for _ in range(5):
@@ -82,7 +82,7 @@ def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
 
 
 def test_plain_restart_keeps_its_actors_and_stays_synced():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     hand.put(a, "v1")
     before = hand.nodes[a].replica.identity.incarnation
@@ -95,7 +95,7 @@ def test_plain_restart_keeps_its_actors_and_stays_synced():
 
 
 def test_wiped_node_continues_its_previous_boot_counter():
-    hand = Hand()
+    hand = ManualRing()
     a = hand.owners()[0]
     for _ in range(3):
         hand.kill(a)
@@ -154,7 +154,7 @@ def test_boot_records_merge_in_any_order_and_equal_numbers_become_contested():
 
 
 def test_wiped_node_learns_boot_records_from_its_peers():
-    hand = Hand()
+    hand = ManualRing()
     hand.kill("n2")
     hand.wipe("n2")
     node = hand.start("n2")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 
 QUIET = frozenset((m.Roots, m.Keys))
 
 
-def rot(hand: Hand, name: str, key: str, space: int = OBJECTS) -> bytes:
+def rot(hand: ManualRing, name: str, key: str, space: int = OBJECTS) -> bytes:
     """Flip a bit of a stored record. Return the original record."""
     store, storage_key = hand.stores[name], hand.storage_key(key)
     good = store.get(space, storage_key)
@@ -19,8 +19,8 @@ def rot(hand: Hand, name: str, key: str, space: int = OBJECTS) -> bytes:
     return good
 
 
-def filled(count: int = 40, **config) -> tuple[Hand, list[str]]:
-    hand = Hand(**config)
+def filled(count: int = 40, **config) -> tuple[ManualRing, list[str]]:
+    hand = ManualRing(**config)
     keys = [f"key{i}" for i in range(count)]
     for key in keys:
         hand.put(hand.owners(key)[0], f"v-{key}", key=key, put_id=key, ms=3)
@@ -84,7 +84,7 @@ def test_scrub_resumes_after_a_restart():
 
 
 def test_scrub_finds_corrupt_hints():
-    hand = Hand(nodes=4, scrub_ms=300)
+    hand = ManualRing(nodes=4, scrub_ms=300)
     owners = hand.owners()
     (spare,) = [name for name in hand.names if name not in owners]
     hand.kill(owners[2])

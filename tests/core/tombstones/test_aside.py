@@ -26,7 +26,7 @@ from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
 from dynamo.net.addresses import Address
 from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.removed_node import NEW, Parted, away
 from tests.support.tombstones import delete, ring_in_hand
 
@@ -35,9 +35,9 @@ PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
 class Desk:
-    """An `Admin` that talks to the nodes of a `Hand` instead of using sockets."""
+    """An `Admin` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
-    def __init__(self, hand: Hand) -> None:
+    def __init__(self, hand: ManualRing) -> None:
         self.hand = hand
 
     def _ask(self, address: Address, kind: type[m.Message], *rest: Any) -> m.Message | None:

@@ -13,13 +13,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, EXPIRY, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.tombstones import delete, ring_in_hand, rows
 
 QUIET_MS = 310  # with the deadlines below
 
 
-def is_collected(hand: Hand, within_ms: int = 6 * QUIET_MS) -> bool:
+def is_collected(hand: ManualRing, within_ms: int = 6 * QUIET_MS) -> bool:
     """Run for `within_ms`, and return whether no node has any rows left."""
     hand.run(within_ms)
     for node in hand.nodes.values():
@@ -27,12 +27,12 @@ def is_collected(hand: Hand, within_ms: int = 6 * QUIET_MS) -> bool:
     return not any(rows(hand).values())
 
 
-def outsider(hand: Hand) -> str:
+def outsider(hand: ManualRing) -> str:
     """Return the node that is not a replica of "k"."""
     return next(name for name in hand.names if name not in hand.owners())
 
 
-def kept_by(hand: Hand) -> dict[str, str]:
+def kept_by(hand: ManualRing) -> dict[str, str]:
     found: dict[str, str] = {}
     for node in hand.nodes.values():
         found.update(node.tombstone_gc.view()["kept_by"])

@@ -9,11 +9,11 @@ from dynamo.core.base.spaces import META
 from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
-from tests.support.hand import Hand
+from tests.support.hand import ManualRing
 from tests.support.tombstones import delete, ring_in_hand
 
 
-def purge(hand: Hand, *keys: str) -> None:
+def purge(hand: ManualRing, *keys: str) -> None:
     for _ in range(100):
         if not any(hand.row(name, key) for name in hand.nodes for key in keys or ("k",)):
             return
@@ -21,18 +21,18 @@ def purge(hand: Hand, *keys: str) -> None:
     pytest.fail("the keys were not purged")
 
 
-def write(hand: Hand, via: str, context: bytes = b"", key: str = "k") -> bytes:
+def write(hand: ManualRing, via: str, context: bytes = b"", key: str = "k") -> bytes:
     """Put a value that expires soon, and return the context of the response."""
     answer = hand.put(via, f"v{hand.now}", key, m.CAUSAL, context, ttl_ms=100)
     assert isinstance(answer, m.PutOk)
     return answer.context
 
 
-def total(hand: Hand, counter: str) -> int:
+def total(hand: ManualRing, counter: str) -> int:
     return sum(node.stats[counter] for node in hand.nodes.values())
 
 
-def overflow(hand: Hand, monkeypatch) -> None:
+def overflow(hand: ManualRing, monkeypatch) -> None:
     """Make every node drop its records of purged actors."""
     monkeypatch.setattr(retired_actors, "PURGED_MAX", 0)
     write(hand, hand.owners("other")[0], key="other")
