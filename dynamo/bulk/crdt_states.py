@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from hashlib import blake2b
 
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import FLAG, MAP, SET, CrdtState, DotStore
+from dynamo.core.values.crdt import FLAG, MAP, SET, CrdtState, DotStore
 from dynamo.core.values.dvv import ACTOR_BYTES
 
 
 def is_state(payload: bytes) -> bool:
     """Whether a payload is a CRDT state."""
-    return payload[:1] == convergent.CRDT_TAG
+    return payload[:1] == crdt.CRDT_TAG
 
 
 def content(payload: bytes) -> Hashable:
     """Return what a reader sees of a payload, without the causal history of a CRDT."""
     if not is_state(payload):
         return payload
-    state = convergent.decode(payload)
+    state = crdt.decode(payload)
     return _content(state.kind, state.store)
 
 
@@ -29,17 +29,17 @@ def _content(kind: int, store: DotStore) -> Hashable:
         return kind, frozenset((key, _content(key[0], below)) for key, below in store.items())
     if kind == SET:
         return kind, frozenset(store)
-    return kind, convergent.value(CrdtState(kind, store=store), bytes)
+    return kind, crdt.value(CrdtState(kind, store=store), bytes)
 
 
 def is_absorbed(payload: bytes, stored: Iterable[bytes]) -> bool:
     """Whether a stored state already includes, or has removed, every change in `payload`."""
     if not is_state(payload):
         return False
-    saved = convergent.decode(payload)
-    states = (convergent.decode(other) for other in stored if is_state(other))
+    saved = crdt.decode(payload)
+    states = (crdt.decode(other) for other in stored if is_state(other))
     return any(
-        convergent.encode(convergent.merge([state, saved])) == convergent.encode(state)
+        crdt.encode(crdt.merge([state, saved])) == crdt.encode(state)
         for state in states
         if state.kind == saved.kind
     )
@@ -54,10 +54,10 @@ def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
     """
     if not is_state(payload):
         return payload
-    saved = convergent.decode(payload)
-    known = convergent.merge_contexts(saved.known, peek(context))
+    saved = crdt.decode(payload)
+    known = crdt.merge_contexts(saved.known, peek(context))
     for other in filter(is_state, stored):
-        known = convergent.merge_contexts(known, convergent.split_payload(other)[1])
+        known = crdt.merge_contexts(known, crdt.split_payload(other)[1])
     stem = blake2b(context + payload, digest_size=ACTOR_BYTES - 3).digest()
     # Actors keep their order, which breaks ties between the values of a register.
     actors = {old: stem + at.to_bytes(3) for at, old in enumerate(sorted(saved.known))}
@@ -69,5 +69,5 @@ def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
         return {(actors[old], n, i): fields for (old, n, i), fields in store.items()}
 
     store = renamed(saved.kind, saved.store)
-    removed = convergent.uncovered_dots(saved.removed, known)
-    return convergent.encode(CrdtState(saved.kind, known, removed, store))
+    removed = crdt.uncovered_dots(saved.removed, known)
+    return crdt.encode(CrdtState(saved.kind, known, removed, store))

@@ -39,7 +39,7 @@ from dynamo.client.formatting import entry_text, key_json, key_text, value_json,
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 
 EXPIRED = "expired since it was exported"
 _BAD_NAME = "a key or bucket that is neither text nor b64"
@@ -253,7 +253,7 @@ def _unwrapped(wrapper: dict[str, str], exported: bool) -> bytes:
         ) from None
     if is_state(payload):
         with suppress(Malformed):
-            return convergent.encode(convergent.decode(payload))  # nodes require sorted elements
+            return crdt.encode(crdt.decode(payload))  # nodes require sorted elements
     return payload
 
 

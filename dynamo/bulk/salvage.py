@@ -31,7 +31,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.items import KINDS, NEWEST, Properties
-from dynamo.core.values import dvv, newest
+from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
 
@@ -236,7 +236,7 @@ def _visible_values(
             x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)
         ]
     is_newest = properties_of(settings.properties, full).conflicts == NEWEST
-    return (newest.visible_values if is_newest else dvv.live)(clock, at_ms, superseded_ids)
+    return (last_write_wins.visible_values if is_newest else dvv.live)(clock, at_ms, superseded_ids)
 
 
 def _rows(

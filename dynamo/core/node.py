@@ -56,8 +56,8 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.store import Store
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -88,8 +88,8 @@ from dynamo.core.hints.hint_delivery import OF_HINTS, HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows.recount import TreeRebuilder
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.safety.paxos import Acceptor, Ballots
 from dynamo.core.safety.rollback import Rollback

@@ -42,7 +42,7 @@ VARIABLE = "DYNAMO_COMPILED"
 # `messages` does not: msgspec makes its classes.
 MODULES = {
     "core": "node",
-    "core/base": "frames pace storage_keys turn",
+    "core/base": "frames throttle storage_keys turn",
     "core/cluster": "failure_detector ring ringtime",
     "core/coordinator": (
         "dispatch fanout forwarding local_copy pacing put_state "

@@ -8,7 +8,7 @@ from dynamo.client.calls import changes
 from dynamo.client.calls.results import Entry
 from dynamo.client.errors import WrongType
 from dynamo.client.formatting import value_json
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.gateway import keys, limits, schemas, values
 from dynamo.gateway.call import Call
 from dynamo.web.responses import json_response

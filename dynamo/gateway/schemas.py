@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, cast
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from dynamo.core.values.convergent import SUM_MAX
+from dynamo.core.values.crdt import SUM_MAX
 from dynamo.gateway.limits import BATCH_OPERATIONS_MAX, SET_ELEMENTS_MAX, TTL_S_MAX
 
 Elements = Annotated[list[str | int | float | bool | None], Meta(max_length=SET_ELEMENTS_MAX)]

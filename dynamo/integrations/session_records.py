@@ -25,7 +25,7 @@ from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.core.base import messages as m
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 from dynamo.core.values.dvv import ACTOR_BYTES
 
 WRAPPER = "dynamo.session"
@@ -126,9 +126,9 @@ def _encode(record: Record) -> bytes:
     element = PLAIN.encode("", msgspec.msgpack.encode(record))
     # Each record has its own actor, so that merging the CRDT states keeps all of them.
     actor = blake2b(element, digest_size=ACTOR_BYTES).digest()
-    add = [[(convergent.SET, WRAPPER)], convergent.ADD, element]
-    empty = convergent.CrdtState(convergent.MAP)
-    return convergent.encode(convergent.apply(empty, [add], actor, 1, 0, {}))
+    add = [[(crdt.SET, WRAPPER)], crdt.ADD, element]
+    empty = crdt.CrdtState(crdt.MAP)
+    return crdt.encode(crdt.apply(empty, [add], actor, 1, 0, {}))
 
 
 def _decode(values: list[Any]) -> Iterator[Record]:
@@ -140,7 +140,7 @@ def _decode(values: list[Any]) -> Iterator[Record]:
             continue
         if not isinstance(value, dict):
             continue
-        if payload[:1] == convergent.CRDT_TAG:
+        if payload[:1] == crdt.CRDT_TAG:
             for element in sorted(value.get(WRAPPER, ())):
                 yield msgspec.msgpack.decode(element, type=Record)
         else:

@@ -24,7 +24,7 @@ from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
 from dynamo.core.coordinator.requests import Rejected, response_values
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
-from dynamo.core.values import dvv, newest
+from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import with_expiry
 
@@ -202,14 +202,16 @@ class FakeStore:
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
             return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
-        return newest.LastWritePut(given, first=True) if self._keeps_newest(key) else None
+        return last_write_wins.LastWritePut(given, first=True) if self._keeps_newest(key) else None
 
     def _keeps_newest(self, key: bytes) -> bool:
         return buckets.properties_of(self._properties, key).conflicts == NEWEST
 
     def _live(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
         """Return the values that are visible to a reader."""
-        return (newest.visible_values if self._keeps_newest(key) else dvv.live)(clock, wall_ms)
+        return (last_write_wins.visible_values if self._keeps_newest(key) else dvv.live)(
+            clock, wall_ms
+        )
 
     def _covered(
         self, mode: int, flags: int, clock: dvv.Clock, given: dvv.Context, wall_ms: int

@@ -31,7 +31,7 @@ from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
 from dynamo.server.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 Out = pytest.CaptureFixture[str]
 

@@ -14,7 +14,7 @@ import dynamo
 import dynamo.client.calls.changes
 import dynamo.sim
 from dynamo.client.calls.batch import PROGRESS_KEYS
-from dynamo.core.values.convergent import ADD
+from dynamo.core.values.crdt import ADD
 from dynamo.testing import FakeAsyncClient, FakeClient
 
 

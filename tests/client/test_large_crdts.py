@@ -11,8 +11,8 @@ from dynamo.client.calls import changes
 from dynamo.client.calls.responses import merge_crdt_siblings
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import VALUE_EXPIRES_MS
-from dynamo.core.values import convergent as cv
-from tests.support.hand import ManualRing
+from dynamo.core.values import crdt as cv
+from tests.support.manual_ring import ManualRing
 
 
 @pytest.fixture

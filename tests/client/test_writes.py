@@ -18,7 +18,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 Connect = Callable[..., dynamo.Client]
 

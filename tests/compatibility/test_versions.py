@@ -21,9 +21,9 @@ import msgspec
 from dynamo.core.base import frames, spaces
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import items
-from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET
+from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.release1 import FRAMES
 
 STORES = Path(__file__).with_name("version1.json")

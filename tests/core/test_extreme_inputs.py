@@ -9,8 +9,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.membership_ops import Refusal
-from dynamo.core.values import convergent
-from tests.support.hand import ManualRing
+from dynamo.core.values import crdt
+from tests.support.manual_ring import ManualRing
 
 
 def test_huge_ttl_does_not_crash_a_node():
@@ -26,9 +26,9 @@ def test_huge_ttl_does_not_crash_a_node():
 def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
     hand = ManualRing()
     a, *_ = hand.owners()
-    state = convergent.CrdtState(convergent.REGISTER)
-    state = convergent.apply(state, [[[], convergent.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
-    payload = convergent.encode(state)
+    state = crdt.CrdtState(crdt.REGISTER)
+    state = crdt.apply(state, [[[], crdt.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
+    payload = crdt.encode(state)
     hand._req += 1
     message = m.Put(
         hand._req,
@@ -47,7 +47,7 @@ def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
         payload,
     )
     hand._ask(a, message, 12)
-    answer = hand.update(a, convergent.REGISTER, [[], convergent.WRITE, b"y"], put_id="u")
+    answer = hand.update(a, crdt.REGISTER, [[], crdt.WRITE, b"y"], put_id="u")
     assert answer is not None
     assert isinstance(answer, (m.PutOk, m.Failed))
 

@@ -17,7 +17,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from tests.support.client_fakes import TAG, failed, ring_is
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 from . import traffic
 from .mutation import bent

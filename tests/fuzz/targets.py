@@ -25,7 +25,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.coordinator.updates import CrdtUpdate
-from dynamo.core.values import convergent, dvv
+from dynamo.core.values import crdt, dvv
 from dynamo.core.values.context import peek
 from dynamo.server.config import ConfigError, load
 
@@ -102,19 +102,19 @@ def clock(data: bytes) -> bool:
 
 def _states() -> list[Any]:
     payloads = [v[4] for obj in traffic.objects() for v in dvv.values_of(dvv.decode(obj))]
-    return [unpack(payload[1:]) for payload in payloads if payload[:1] == convergent.CRDT_TAG]
+    return [unpack(payload[1:]) for payload in payloads if payload[:1] == crdt.CRDT_TAG]
 
 
-@target("a CRDT state", _states, close=lambda body: convergent.CRDT_TAG + body)
+@target("a CRDT state", _states, close=lambda body: crdt.CRDT_TAG + body)
 def state(data: bytes) -> bool:
     try:
-        found = convergent.decode(data)
+        found = crdt.decode(data)
     except m.Malformed:
         return False
-    packed = convergent.encode(found)
-    assert convergent.encode(convergent.decode(packed)) == packed, "T1"
-    once = convergent.merge([found, found])
-    assert convergent.encode(convergent.merge([once, found])) == convergent.encode(once), "T1"
+    packed = crdt.encode(found)
+    assert crdt.encode(crdt.decode(packed)) == packed, "T1"
+    once = crdt.merge([found, found])
+    assert crdt.encode(crdt.merge([once, found])) == crdt.encode(once), "T1"
     try:
         PLAIN.decode("k", data)
     except CodecError:
@@ -125,7 +125,7 @@ def state(data: bytes) -> bool:
 def _updates() -> list[Any]:
     return [
         unpack(message.value) for _, _, message in traffic.recorded() if _is_update(message)
-    ] + [[convergent.MAP, [[[[convergent.SET, "s"]], convergent.REMOVE, b"x", [bytes(12), 1, 0]]]]]
+    ] + [[crdt.MAP, [[[[crdt.SET, "s"]], crdt.REMOVE, b"x", [bytes(12), 1, 0]]]]]
 
 
 def _is_update(message: m.Message) -> bool:

@@ -43,7 +43,7 @@ from dynamo.storage.offline import SalvageReader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import damaged_store
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 pytestmark = pytest.mark.thorough
 

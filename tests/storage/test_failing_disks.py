@@ -36,7 +36,7 @@ from dynamo.storage import (
     runs,
 )
 from tests.nemesis.machines import build_shim
-from tests.support.hand import ManualRing, value_id
+from tests.support.manual_ring import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 
@@ -222,7 +222,7 @@ def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> ManualRing:
     """A put through a reaches b but not a's own disk. b then misses the next put."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
-    monkeypatch.setattr("tests.support.hand.MemoryStore", lambda: next(stores))
+    monkeypatch.setattr("tests.support.manual_ring.MemoryStore", lambda: next(stores))
     hand = ManualRing(exchange_ms=1_000_000)
     a, b, _ = hand.owners()
     assert a == "n1"

@@ -10,7 +10,7 @@ from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.safety import paxos
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 # For each stage of a move, a predicate that matches the messages that its driver sends.
 STAGES = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import commit, stage
 
 BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200}

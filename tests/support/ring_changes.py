@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base import messages as m
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def change(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[int, dict[str, Any]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def ring_in_hand(nodes: int = 4, **config) -> ManualRing:

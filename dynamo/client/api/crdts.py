@@ -27,7 +27,7 @@ from dynamo.client.calls.changes import (
 )
 from dynamo.client.calls.view import Key, View
 from dynamo.client.options import Seconds
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 
 T = TypeVar("T")
 V = TypeVar("V")

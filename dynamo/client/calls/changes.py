@@ -23,7 +23,7 @@ from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
 from dynamo.core.base import messages as m
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.core.values import packed
 
 R = TypeVar("R")

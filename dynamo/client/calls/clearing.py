@@ -2,8 +2,8 @@
 
 A range delete is impossible because a bucket's keys are hashed over all partitions. In a
 last-write-wins bucket, an ordinary delete would also remove newer versions. These deletes therefore
-use IF_SAME and carry the scanned version's timestamp (see `core.values.newest`). Values are never
-decoded, so the flow works with any codec.
+use IF_SAME and carry the scanned version's timestamp (see `core.values.last_write_wins`). Values
+are never decoded, so the flow works with any codec.
 """
 
 from __future__ import annotations

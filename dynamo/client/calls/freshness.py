@@ -20,7 +20,7 @@ from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import GetParams, RingParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import merge_contexts
+from dynamo.core.values.crdt import merge_contexts
 from dynamo.core.values.dvv import Context as Versions
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 4, 128

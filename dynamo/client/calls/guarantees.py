@@ -39,7 +39,7 @@ from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import merge_contexts
+from dynamo.core.values.crdt import merge_contexts
 from dynamo.core.values.dvv import Context as Versions
 
 TOKEN_VERSION = 2  # a context's is 1

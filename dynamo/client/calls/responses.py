@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import convergent, packed
+from dynamo.core.values import crdt, packed
 
 _WITH_VALUES = frozenset(kind for kind in m.NUMBERS if issubclass(kind, m.WithValues))
 
@@ -73,8 +73,8 @@ def merge_crdt_siblings(values: list[Any]) -> list[Any]:
         return values
     try:
         for value in values:
-            if value[m.VALUE_PAYLOAD][:1] == convergent.CRDT_TAG:
-                kinds.setdefault(convergent.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
+            if value[m.VALUE_PAYLOAD][:1] == crdt.CRDT_TAG:
+                kinds.setdefault(crdt.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
         merged = [_merged(siblings) for siblings in kinds.values()]
     except Malformed:
         return values  # decoding them reports the error

@@ -1,7 +1,7 @@
 """Builds the trace of a call. With `explain=True`, the trace lists every step.
 
 The client engine logs what it does with the call's operations, and the coordinator reports which
-replicas it contacted (see `core.coordinator.explanations`). The trace merges both by time.
+replicas it contacted (see `core.coordinator.tracing`). The trace merges both by time.
 
 Clocks are never compared: a coordinator's steps are timed from when the client sent it the request.
 """

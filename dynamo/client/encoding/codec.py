@@ -6,7 +6,7 @@ DO NOT RENUMBER the tags: they are part of the storage format.
     2  raw bytes ("raw")
     3  JSON in UTF-8 ("json")
     4  text in UTF-8 ("utf8")
-    5  a CRDT, built by nodes (see `core.values.convergent`); its elements use "auto"
+    5  a CRDT, built by nodes (see `core.values.crdt`); its elements use "auto"
     6  pickle ("pickle")
     128..255  custom codecs
 
@@ -85,10 +85,10 @@ def _utf8_decode(data: bytes) -> str:
 
 
 def _convergent_decode(data: bytes) -> Any:
-    from dynamo.core.values import convergent  # most clients never read a CRDT
+    from dynamo.core.values import crdt
 
-    state = convergent.decode(convergent.CRDT_TAG + data)
-    return convergent.value(state, lambda held: _DECODE[held[0]](held[1:]))
+    state = crdt.decode(crdt.CRDT_TAG + data)
+    return crdt.value(state, lambda held: _DECODE[held[0]](held[1:]))
 
 
 _TAG_OF = {"auto": AUTO, "raw": RAW, "json": JSON, "utf8": UTF8, "pickle": PICKLE}

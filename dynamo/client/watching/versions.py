@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dynamo.client.calls.freshness import uncovered
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
-from dynamo.core.values.convergent import merge_contexts
+from dynamo.core.values.crdt import merge_contexts
 from dynamo.core.values.dvv import Context as Vector
 
 DELETED_ACTORS_MAX = 64  # beyond this, a new history is accepted only once the purge is confirmed

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from dynamo.core.antientropy.merkle_diff import Walk
-from dynamo.core.base.pace import TokenBucket
+from dynamo.core.base.throttle import TokenBucket
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.values import dvv
 

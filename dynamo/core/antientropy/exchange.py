@@ -34,7 +34,7 @@ from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import RepairThrottle
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.items import UNKNOWN

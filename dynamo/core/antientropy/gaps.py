@@ -14,7 +14,7 @@ space:
     OBJECTS      each affected partition is handled as for a corrupt row (see `Replica`)
     HINTS        anti-entropy with the target replicas is scheduled early
     IDS          this node cannot tell whether a put was applied
-    EXPIRY       the expiry index is rebuilt with the trees (see `recount`)
+    EXPIRY       the expiry index is rebuilt with the trees (see `tree_rebuild`)
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost

@@ -2,7 +2,7 @@
 
 `exchange` finds the partitions that differ, and `merkle_diff` syncs one. Unsynced partitions go
 first, followed by the least recently matched. Up to `exchange_arcs` walks run per peer, limited by
-`pace`. Walks wait here for the rate limit or to confirm that a difference persists.
+`throttle`. Walks wait here for the rate limit or to confirm that a difference persists.
 
 Walks for partition moves also pass through here, with their own rate limit (see `copying`).
 """
@@ -22,7 +22,7 @@ from dynamo.core.antientropy.merkle_diff import (
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import RepairThrottle
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.safety.sync_status import SyncStatus

@@ -234,13 +234,13 @@ class WithValues(Answer):
 
 
 class PutOk(WithValues, tag=16):
-    acked: list[Any]  # with EXPLAIN, ends with a trace (see `explanations`)
+    acked: list[Any]  # with EXPLAIN, ends with a trace (see `tracing`)
     stand_ins: list[Any]
     own: bytes = b""  # a context of the put and what it replaced, excluding its siblings
 
 
 class GetOk(WithValues, tag=17):
-    acked: list[Any]  # with EXPLAIN, ends with a trace (see `explanations`)
+    acked: list[Any]  # with EXPLAIN, ends with a trace (see `tracing`)
     # 0 for a complete response. Otherwise this is one replica's data, and the lowest byte says how
     # many such responses are needed, all with the same `part` and `check`. The higher bytes hold
     # the version and phase of the partition's register.

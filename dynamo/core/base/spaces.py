@@ -9,9 +9,9 @@ IDS = 2  # put id -> partition and storage key of the row that superseded it (se
 META = 3  # metadata of the store itself: identity, counters, synced partitions
 CORRUPT = 4  # storage key -> corrupt bytes, kept for inspection and never served
 RING = 5  # the cluster state items (see `cluster_state`), and Paxos promises for moves
-TREES = 6  # partition -> its Merkle tree, only while the node is stopped (see `recount`)
+TREES = 6  # partition -> its Merkle tree, only while the node is stopped (see `tree_rebuild`)
 EXPIRY = 7  # storage key -> when a deleted or expiring row last changed (see `expiry_index`)
-ASIDE = 8  # storage key -> a possibly deleted row, kept for review and never served (see `kept`)
+ASIDE = 8  # storage key -> a possibly deleted row, kept for review (see `quarantine`)
 PURGED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
 
 ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, PURGED)

@@ -1,7 +1,7 @@
 """Bucket properties: defaults and constraints for the requests to a bucket.
 
     conflicts  siblings   concurrent values are kept until a client resolves them
-               newest     last write wins, see `newest`
+               newest     last write wins, see `last_write_wins`
     type       counter, set, register, flag or map: every key must be this CRDT
     r, w       default consistency levels
     ttl_ms     default time to live
@@ -29,7 +29,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, SIBLINGS, Properties
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 
 # Maximum number of buckets with properties. It is below the cluster state's limit, so that buckets
 # configured on both sides of a network partition still fit after the merge.
@@ -39,7 +39,7 @@ TTL_MS_MAX = 1 << 47
 Body = dict[str, Any]
 Known = Mapping[str, Properties]  # by hex-encoded bucket name
 _CONFLICTS = {"siblings": SIBLINGS, "newest": NEWEST}
-_TYPES = {name: kind for kind, name in convergent.NAMES.items()}
+_TYPES = {name: kind for kind, name in crdt.NAMES.items()}
 _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
 
 
@@ -58,7 +58,7 @@ def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.
     if isinstance(asked, m.Get):
         return replace(asked, r=asked.r or min(held.r, owners))
     exempt = asked.flags & (DELETE | UPDATE | m.NO_TTL)
-    expires = not exempt and asked.value[:1] != convergent.CRDT_TAG
+    expires = not exempt and asked.value[:1] != crdt.CRDT_TAG
     ttl_ms = asked.ttl_ms or held.ttl_ms * expires
     return replace(asked, w=asked.w or min(held.w, owners), ttl_ms=ttl_ms)
 
@@ -70,9 +70,9 @@ def mismatch(held: Properties, message: Message) -> str:
     kind = _type_of(message.value, message.flags)
     if kind in (held.type, None):
         return ""
-    given = f"a {convergent.NAMES[kind]}" if kind else "a plain value"
+    given = f"a {crdt.NAMES[kind]}" if kind else "a plain value"
     return (
-        f"every key in this bucket must be a {convergent.NAMES[held.type]}, but the request is "
+        f"every key in this bucket must be a {crdt.NAMES[held.type]}, but the request is "
         f"for {given}"
     )
 
@@ -82,8 +82,8 @@ def _type_of(payload: bytes, flags: int) -> int | None:
     try:
         if flags & UPDATE:
             kind = msgspec.msgpack.decode(payload)[0]
-            return kind if type(kind) is int and kind in convergent.NAMES else None
-        return convergent.decode(payload).kind if payload[:1] == convergent.CRDT_TAG else 0
+            return kind if type(kind) is int and kind in crdt.NAMES else None
+        return crdt.decode(payload).kind if payload[:1] == crdt.CRDT_TAG else 0
     except (Malformed, msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError):
         return None
 
@@ -103,7 +103,7 @@ def told(name: str, held: Properties) -> reports.Bucket:
     return {
         "bucket": name,  # in hex
         "conflicts": _word(_CONFLICTS, held.conflicts),
-        "type": convergent.NAMES.get(held.type),
+        "type": crdt.NAMES.get(held.type),
         "r": _level_told(held.r),
         "w": _level_told(held.w),
         "ttl_ms": held.ttl_ms or None,
@@ -198,7 +198,7 @@ _READ: dict[str, Callable[[str, Any, int], int]] = {
 
 def _check_together(made: Properties) -> None:
     """Reject incompatible combinations of properties."""
-    kind = convergent.NAMES.get(made.type)
+    kind = crdt.NAMES.get(made.type)
     if kind and made.conflicts == NEWEST:
         raise Refusal(
             f"a {kind} merges all updates, so it cannot use last write wins: leave conflicts at "

@@ -31,7 +31,7 @@ from dynamo.core.base.messages import ALL
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Ownership
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 # A hex-encoded bucket name.
@@ -161,8 +161,8 @@ class Properties(NamedTuple):
     """The properties of a bucket. In each field, 0 selects the default."""
 
     ver: int = 0
-    conflicts: int = SIBLINGS  # or NEWEST, see `newest`
-    type: int = 0  # the CRDT that every key must be; see `convergent`
+    conflicts: int = SIBLINGS  # or NEWEST, see `last_write_wins`
+    type: int = 0  # the CRDT that every key must be; see `crdt`
     r: int = 0  # as in messages: a count, QUORUM or ALL
     w: int = 0
     ttl_ms: int = 0
@@ -315,7 +315,7 @@ def _properties(item: Item) -> Properties:
     return Properties(
         _int(ver, 1),
         _int(conflicts, SIBLINGS, NEWEST),
-        _int(kind, 0, max(convergent.NAMES)),
+        _int(kind, 0, max(crdt.NAMES)),
         _int(r, ALL, 255),
         _int(w, ALL, 255),
         _int(ttl_ms),

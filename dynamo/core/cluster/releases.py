@@ -22,7 +22,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import UPDATE
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.values.convergent import CRDT_TAG
+from dynamo.core.values.crdt import CRDT_TAG
 from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.

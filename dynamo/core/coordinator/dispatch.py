@@ -26,7 +26,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.writes import Writes
-from dynamo.core.values.convergent import CRDT_TAG
+from dynamo.core.values.crdt import CRDT_TAG
 
 
 class Dispatch:

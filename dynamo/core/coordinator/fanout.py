@@ -51,7 +51,7 @@ from dynamo.core.base.messages import (
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
-from dynamo.core.coordinator import explanations
+from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.replies import Replies
@@ -378,7 +378,7 @@ class Fanout:
             own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own_context = [], b""
-        acked = explanations.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
+        acked = tracing.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
         self.replies.reply(
             op.client,
             m.PutOk(

@@ -38,7 +38,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
-from dynamo.core.coordinator import explanations
+from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
@@ -184,7 +184,7 @@ class Reads:
             check_levels(register, r=r, pr=pr)
         op.levels = (r, pr)
         if flags & EXPLAIN:
-            op.waiting = explanations.RequestTrace(self._me, self._turn)
+            op.waiting = tracing.RequestTrace(self._me, self._turn)
         self._target_replicas(op)
         if forwarded or self._me in owners:
             self._coordinate(op)
@@ -578,7 +578,7 @@ class Reads:
         responded = op.acked[:]
         if op.flags & EXPLAIN:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
-            responded = explanations.acked_with_trace(op, stale)
+            responded = tracing.acked_with_trace(op, stale)
         self.replies.reply(
             op.client,
             m.GetOk(

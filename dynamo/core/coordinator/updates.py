@@ -41,8 +41,8 @@ from dynamo.core.base.messages import (
     Malformed,
 )
 from dynamo.core.coordinator.requests import Rejected
-from dynamo.core.values import convergent, dvv, packed
-from dynamo.core.values.convergent import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
+from dynamo.core.values import crdt, dvv, packed
+from dynamo.core.values.crdt import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
 
 _unpack = msgspec.msgpack.Decoder().decode
 # Any update may add its actor to the version vector.
@@ -70,7 +70,7 @@ class CrdtUpdate:
     ) -> None:  # fmt: skip
         try:
             self.kind, self._ops = _unpack(payload)
-            self.repeatable = convergent.repeatable(self._ops)
+            self.repeatable = crdt.repeatable(self._ops)
         except (
             msgspec.DecodeError, RecursionError, TypeError, ValueError, LookupError,
         ) as error:  # fmt: skip
@@ -104,7 +104,7 @@ class CrdtUpdate:
                     held, wanted = NAMES[state.kind], NAMES[self.kind]
                     raise Rejected(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
             base = packed.merge(states or [packed.empty(self.kind)])
-            covered = convergent.merge_contexts(base.known, dvv.context_of(clock))
+            covered = crdt.merge_contexts(base.known, dvv.context_of(clock))
             self._base = packed.with_known(base, covered)
         except Malformed as error:
             raise Rejected(WRONG_TYPE, str(error)) from None
@@ -138,7 +138,7 @@ class CrdtUpdate:
 
     def _only_shrinks(self, size: int) -> bool:
         """Merges can take a value over the limit. Removes must still work, to bring it back."""
-        removes = all(verb == convergent.REMOVE for _, verb, *_ in self._ops)
+        removes = all(verb == crdt.REMOVE for _, verb, *_ in self._ops)
         return removes and size <= sum(map(len, self._inputs)) + _ACTOR_ENTRY_BYTES
 
 
@@ -146,10 +146,10 @@ def check_plain(payload: bytes, flags: int) -> int:
     """Validate a complete value from a client, such as an imported one, and return its flags."""
     if flags & DELETE:
         return dvv.TOMBSTONE
-    if payload[:1] != convergent.CRDT_TAG:
+    if payload[:1] != crdt.CRDT_TAG:
         return dvv.PLAIN if flags & PLAIN else 0
     try:
-        convergent.validate(payload)
+        crdt.validate(payload)
     except Malformed as error:
         raise Rejected(INVALID, str(error)) from None
     return dvv.CRDT
@@ -159,7 +159,7 @@ def refuse_plain(value: dvv.Value, visible: list[dvv.Value]) -> None:
     """Reject a plain value for a key that holds only CRDTs, which it would silently replace."""
     plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.CRDT)
     if plain and visible and all(other[dvv.FLAGS] & dvv.CRDT for other in visible):
-        kind = NAMES[convergent.kind_of(visible[0][dvv.PAYLOAD])]
+        kind = NAMES[crdt.kind_of(visible[0][dvv.PAYLOAD])]
         raise Rejected(
             WRONG_TYPE,
             f"the key holds a {kind}, which a plain value cannot replace: delete it first",

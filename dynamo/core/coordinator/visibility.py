@@ -9,7 +9,7 @@ from dynamo.core.cluster.items import NEWEST
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal
-from dynamo.core.values.newest import visible_values as last_write
+from dynamo.core.values.last_write_wins import visible_values as last_write
 
 
 class Visibility:

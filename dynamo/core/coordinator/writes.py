@@ -64,7 +64,7 @@ from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Ownership, Table
-from dynamo.core.coordinator import explanations
+from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
@@ -87,7 +87,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
 from dynamo.core.values.expiry import with_expiry
-from dynamo.core.values.newest import BackdatedDelete, LastWritePut
+from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 # A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
@@ -234,7 +234,7 @@ class Writes:
         op.levels = (w, pw)
         op.target_replicas(self._routing, self._config.w)
         if flags & EXPLAIN:
-            op.waiting = explanations.RequestTrace(self._me, self._turn)
+            op.waiting = tracing.RequestTrace(self._me, self._turn)
         wall_ms = self._turn.wall_ms
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:

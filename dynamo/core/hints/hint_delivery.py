@@ -156,7 +156,7 @@ class HintDelivery:
     # --- delivery -----------------------------------------------------------------------------
 
     def run(self, now_ms: int, backoff: float = 1.0) -> None:
-        """Send hints to every reachable target. `backoff` is the backoff factor from `pace`."""
+        """Send hints to every reachable target. `backoff` is the backoff factor from `throttle`."""
         hints = self._hints
         self._now_ms = now_ms
         if self._in_flight:

@@ -29,7 +29,7 @@ from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
-from dynamo.core.rows.kept import quarantine_row
+from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, encode_record, intact

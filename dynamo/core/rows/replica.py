@@ -20,8 +20,8 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import INDEX_COMPLETE, ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
-from dynamo.core.rows.kept import quarantine_row
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
+from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.values import dvv
@@ -58,7 +58,7 @@ class Replica:
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `gaps`
         self._rebuild_expiry_index()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
-        self.trees = MerkleTrees()  # filled by `recount`
+        self.trees = MerkleTrees()  # filled by `tree_rebuild`
         # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
             storage_key: None

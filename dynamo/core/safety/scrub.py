@@ -3,7 +3,7 @@
 Rows and hints are read in key order, in slices of up to SLICE_ROWS or SLICE_BYTES. A corrupt record
 is quarantined, as on any read. It is treated as unknown rather than absent, and its partition does
 not count in reads until anti-entropy has run. Each partition's Merkle tree is then verified against
-its rows (see `recount`).
+its rows (see `tree_rebuild`).
 
 A pass takes `scrub_ms`, or less with fewer than SLICES_MIN rows. Slices are at least SLICE_MS
 apart, except after `hurry`. The position is saved once per partition, so a node that restarts daily

@@ -29,7 +29,7 @@ from dynamo.core.base.spaces import PURGED
 from dynamo.core.base.storage_keys import partition_of_storage_key, partition_prefix_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
-from dynamo.core.rows.kept import superseded_part
+from dynamo.core.rows.quarantine import superseded_part
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest

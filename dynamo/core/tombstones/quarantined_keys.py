@@ -26,7 +26,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.kept import clock_of, has_live_value, quarantine_row, without_covered
+from dynamo.core.rows.quarantine import clock_of, has_live_value, quarantine_row, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.tombstones.marks import Marks

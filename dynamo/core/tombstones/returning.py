@@ -33,7 +33,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.kept import has_live_value, superseded_part, without_covered
+from dynamo.core.rows.quarantine import has_live_value, superseded_part, without_covered
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
 from dynamo.core.tombstones.marks import MARK_MAX, Marks

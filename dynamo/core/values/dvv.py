@@ -13,7 +13,7 @@ A *clock* (the object of one key) is a list of entries sorted by actor:
 
 A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for the put, bit flags
 such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
-bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `newest`).
+bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `last_write_wins`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -70,7 +70,7 @@ class ValueBuilder(Protocol):
 
 
 TOMBSTONE = 1
-CRDT = 2  # the payload is a CRDT state (see `convergent`)
+CRDT = 2  # the payload is a CRDT state (see `crdt`)
 UNREAD = 4  # written as a sibling by a client that had not read the existing siblings
 PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
 DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0

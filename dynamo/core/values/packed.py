@@ -1,6 +1,6 @@
 """CRDT updates and merges that work directly on the stored form.
 
-`convergent` defines the types, and builds several Python objects per element to do so. That is too
+`crdt` defines the types, and builds several Python objects per element to do so. That is too
 slow for the event loop of a node. This module keeps the sorted, flat lists that msgpack decodes to,
 finds entries by binary search, and expands only the leaves that change:
 
@@ -11,7 +11,7 @@ finds entries by binary search, and expands only the leaves that change:
 A small update of a large state does not decode even those lists: it splices the encoded bytes (see
 `sorted_array`).
 
-`apply` and `merge` produce the same bytes as the functions of the same name in `convergent`, which
+`apply` and `merge` produce the same bytes as the functions of the same name in `crdt`, which
 the tests use as the specification. Untouched entries are not validated: a node validates a whole
 state when a client first stores it, and a checksum protects it afterwards.
 """
@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 from msgspec import Raw
 
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import convergent as cv
-from dynamo.core.values.convergent import ADD, FLAG, MAP, NAMES, REMOVE, SET, Dot, Leaf
+from dynamo.core.values import crdt as cv
+from dynamo.core.values.crdt import ADD, FLAG, MAP, NAMES, REMOVE, SET, Dot, Leaf
 from dynamo.core.values.dvv import Context
 from dynamo.core.values.sorted_array import SortedArray
 
@@ -41,7 +41,7 @@ _SPLICES_MAX = 32
 
 
 class PackedState(NamedTuple):
-    """A `convergent.CrdtState` with its store in the stored form. The lists are never modified.
+    """A `crdt.CrdtState` with its store in the stored form. The lists are never modified.
 
     Leaves refer to actors by their position in `known`.
     """
@@ -121,7 +121,7 @@ def _flat(kind: int, keys: list[Any], stores: list[Any]) -> Flat:
 
 
 class LeafCodec:
-    """Converts the leaves of one state between the stored form and `convergent.Leaf`."""
+    """Converts the leaves of one state between the stored form and `crdt.Leaf`."""
 
     __slots__ = ("_known", "places")
 
@@ -295,7 +295,7 @@ class PathEditor:
 def apply(
     state: PackedState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context
 ) -> PackedState:
-    """Apply operations under the row dot (actor, n), exactly as `convergent.apply` does."""
+    """Apply operations under the row dot (actor, n), exactly as `crdt.apply` does."""
     updated = with_known(state, {**state.known, actor: n})
     unseen: list[Dot] = []
     last_path: Any = None

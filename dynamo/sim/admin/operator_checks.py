@@ -17,7 +17,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster.access import Access
 from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import full_key
-from dynamo.core.values import convergent
+from dynamo.core.values import crdt
 from dynamo.sim.admin.inspector import Asker
 from dynamo.sim.cluster.census import ADMIN_NAME, public
 from dynamo.sim.cluster.world import World
@@ -120,14 +120,14 @@ SENSE: tuple[Wanted, ...] = (
 # Rejected, with nothing written, once the counter bucket exists.
 WRONG_PUTS: tuple[m.Put, ...] = (
     _put(0, b"plain", full_key(COUNTERS, b"one")),
-    _put(0, convergent.CRDT_TAG + b"?"),
+    _put(0, crdt.CRDT_TAG + b"?"),
     _put(m.UPDATE, b"?"),
     _update(0),
-    _update(convergent.SET, [[], convergent.ADD, b"x"], bucket=COUNTERS),
-    _update(convergent.COUNTER, [[], convergent.ADD, b"x"]),
-    _update(convergent.COUNTER, [[], convergent.INCREMENT, 1 << 62]),
-    _update(convergent.REGISTER, [[], convergent.WRITE, 7]),
-    _update(convergent.MAP, [[[convergent.COUNTER]], convergent.INCREMENT, 1]),
+    _update(crdt.SET, [[], crdt.ADD, b"x"], bucket=COUNTERS),
+    _update(crdt.COUNTER, [[], crdt.ADD, b"x"]),
+    _update(crdt.COUNTER, [[], crdt.INCREMENT, 1 << 62]),
+    _update(crdt.REGISTER, [[], crdt.WRITE, 7]),
+    _update(crdt.MAP, [[[crdt.COUNTER]], crdt.INCREMENT, 1]),
 )
 
 # The role that each of a ring's initial keys lacks for a request; "" if it is allowed.

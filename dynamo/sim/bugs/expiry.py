@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
-from dynamo.core.values.newest import BackdatedDelete, LastWritePut
+from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LATE, near
 from dynamo.sim.failures.faults import Fault

@@ -6,8 +6,8 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Node, Op
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.values import convergent, dvv, packed
-from dynamo.core.values.convergent import MAP, SET, CrdtState, DotStore
+from dynamo.core.values import crdt, dvv, packed
+from dynamo.core.values.crdt import MAP, SET, CrdtState, DotStore
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
@@ -45,11 +45,11 @@ def only_what_is_held_is_known(patcher: Patcher) -> None:
     def over(self: CrdtUpdate, clock: dvv.Clock) -> dvv.Context:
         covered = real(self, clock)
         held: dvv.Context = {}
-        base = convergent.decode(packed.encode(self._base))
+        base = crdt.decode(packed.encode(self._base))
         for actor, n, _ in _dots(base.kind, base.store):
             held[actor] = max(held.get(actor, 0), n)
         forgetful = CrdtState(base.kind, held, base.removed, base.store)
-        self._base = packed.decode(convergent.encode(forgetful))
+        self._base = packed.decode(crdt.encode(forgetful))
         return covered
 
     patcher.set(CrdtUpdate, "prepare", over)

@@ -24,8 +24,8 @@ from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
-from dynamo.core.rows.recount import BOOT_KEY, TreeRebuilder
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.tree_rebuild import BOOT_KEY, TreeRebuilder
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.history import FAIL, OK, Write
 

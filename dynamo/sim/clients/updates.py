@@ -15,7 +15,7 @@ import msgspec
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers import lasting
 from dynamo.sim.checkers.disks import FEW_IDS
 from dynamo.sim.checkers.history import INFO

@@ -36,7 +36,7 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows import recount, replica, retired_actors
+from dynamo.core.rows import replica, retired_actors, tree_rebuild
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Acceptor
 
@@ -314,7 +314,7 @@ POINTS: dict[str, Point] = {
 # These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {
     "tree forgotten": Point(Replica, "begin_step", _tree_forgotten, 0.01),
-    "trees grow slowly": Point(recount, "SLICE_ROWS", _few_rows, 1.0),
+    "trees grow slowly": Point(tree_rebuild, "SLICE_ROWS", _few_rows, 1.0),
     "leaves lost": Point(Schedule, "on_leaves", _dropped, 0.3),
     "parents lost": Point(ExchangeReplies, "on_parents", _dropped, 0.3),
 }

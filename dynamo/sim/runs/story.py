@@ -22,8 +22,8 @@ from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.core.values.convergent import CRDT_TAG, decode
-from dynamo.core.values.convergent import NAMES as TYPES
+from dynamo.core.values.crdt import CRDT_TAG, decode
+from dynamo.core.values.crdt import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.cluster.world import World

@@ -42,7 +42,7 @@ from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import change, commit, done, stage
 
 JOINER = Record(1, "127.0.0.1", 1, 2, "")

@@ -7,13 +7,13 @@ import pytest
 
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT, Asked
 from dynamo.core.base import messages as m
-from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def load(hand: ManualRing, count: int, missing_at: str = "") -> list[str]:

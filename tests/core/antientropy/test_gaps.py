@@ -13,12 +13,12 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, EXPIRY, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import SWITCHED
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.embedded.ring import local
 from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
-from tests.support.hand import ManualRing, never
+from tests.support.manual_ring import ManualRing, never
 from tests.support.moving_ring import Ring
 
 ALL = (b"", None)

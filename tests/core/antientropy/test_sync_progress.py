@@ -7,7 +7,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import Ring
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import RepairThrottle
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.coordinator.requests import Operations
-from dynamo.core.rows.recount import TreeRebuilder
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.storage import MemoryStore
 
 

@@ -15,11 +15,11 @@ from dynamo.core.cluster.buckets import BUCKETS_MAX, change_bucket, listed
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member
-from dynamo.core.values import dvv, newest
-from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, CrdtState, encode
+from dynamo.core.values import dvv, last_write_wins
+from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET, CrdtState, encode
 from dynamo.testing import FakeClient
 from tests.support.cluster_state import cluster_state
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 DEFAULT = b"default".hex()
 ME = Member("n1", "10.0.0.1", 7001, 7101)
@@ -236,7 +236,7 @@ def test_last_write_wins_delete_hides_older_concurrent_values():
 def test_later_write_supersedes_a_value_with_a_future_timestamp():
     clock: dvv.Clock = []
     for put_id, wall_ms in ((b"1" * 16, 9_000_000), (b"2" * 16, 1_000)):
-        put = newest.LastWritePut({}, first=True)
+        put = last_write_wins.LastWritePut({}, first=True)
         context = put.prepare(clock)
         value = put.build((put_id, 0, wall_ms, 0, b"v"), b"a" * 12, 1)
         clock, _ = dvv.put(clock, context, b"a" * 12, value)
@@ -291,11 +291,11 @@ def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():
     count = encode(CrdtState(COUNTER))
     values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.CRDT, 9, 0, count)]
     clock: dvv.Clock = [(bytes([i]) * 12, 1, [value]) for i, value in enumerate(values)]
-    assert newest.visible_values(clock, 10) == [values[1]]
+    assert last_write_wins.visible_values(clock, 10) == [values[1]]
     expired = (b"3" * 16, 0, 10, 11, b"short")
     clock.append((b"\x03" * 12, 1, [expired]))
-    assert newest.visible_values(clock, 10) == [expired]
-    assert newest.visible_values(clock, 11) == [], (
+    assert last_write_wins.visible_values(clock, 10) == [expired]
+    assert last_write_wins.visible_values(clock, 11) == [], (
         "older values stay hidden after the last write expires"
     )
 

@@ -19,7 +19,7 @@ from dynamo.core.cluster.failure_detector import (
     FailureDetector,
 )
 from tests.support.failure_detector import CONFIG, watching
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 class Watch:

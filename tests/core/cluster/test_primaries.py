@@ -13,7 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import goals, primaries, ring
 from dynamo.core.cluster.planner import Members, Owners, plan, tie_of
 from dynamo.core.cluster.primaries import assign
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import Ring
 from tests.support.ring_changes import change, commit
 

@@ -8,9 +8,9 @@ import dynamo
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.releases import LEVEL, SINCE, Releases
-from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET
+from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET
 from dynamo.core.version import FIRST_VERSION, VERSION
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 GOSSIP = (m.Gossip, m.Buckets, m.Items)
 HOUR_MS = 3_600_000

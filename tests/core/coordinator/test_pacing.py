@@ -6,8 +6,8 @@ from collections import Counter
 
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.pacing import HEAVY_BYTES, QUEUE_SHARE
-from dynamo.core.values import convergent as cv
-from tests.support.hand import ManualRing
+from dynamo.core.values import crdt as cv
+from tests.support.manual_ring import ManualRing
 
 COUNT = [[[cv.COUNTER, "n"]], cv.INCREMENT, 1]
 

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def test_put_is_acknowledged_at_w_and_reaches_every_replica():

@@ -9,9 +9,9 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.rows.put_ids import EXPIRE_BATCH_MIN, EXPIRE_EVERY_MS
-from dynamo.core.values import convergent, dvv
-from dynamo.core.values.convergent import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
-from tests.support.hand import ManualRing
+from dynamo.core.values import crdt, dvv
+from dynamo.core.values.crdt import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
+from tests.support.manual_ring import ManualRing
 
 BY_ONE = [[], INCREMENT, 1]
 
@@ -266,7 +266,7 @@ def test_deleted_counter_restarts_from_zero():
 
 def seen_of(hand: ManualRing, via: str, element: bytes) -> list[Any]:
     """Return the dots that a client has read for an element, as a remove sends them."""
-    state = convergent.decode(hand.get(via, ms=100).values[0][1])
+    state = crdt.decode(hand.get(via, ms=100).values[0][1])
     leaf = state.store.get(element, {}) if state.kind == SET else state.store
     return [part for dot in leaf for part in dot]
 
@@ -340,7 +340,7 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
     hand = ManualRing()
     a = hand.owners()[0]
     if not flags & m.UPDATE:
-        payload = convergent.CRDT_TAG + payload
+        payload = crdt.CRDT_TAG + payload
     answer = hand.put_payload(a, payload, flags)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
     assert hand.row(a) == []

@@ -6,13 +6,13 @@ import pytest
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
-from dynamo.core.base.pace import RepairThrottle
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
+from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
-from tests.support.hand import ManualRing, value_id
+from tests.support.manual_ring import ManualRing, value_id
 
 
 def spare_of(hand: ManualRing) -> str:

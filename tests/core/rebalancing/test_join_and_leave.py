@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import Ring
 
 

@@ -14,11 +14,11 @@ from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, DesiredStatus, G
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.rebalancing import moves
-from dynamo.core.rows import recount
+from dynamo.core.rows import tree_rebuild
 from dynamo.core.safety import paxos
-from dynamo.core.values.convergent import COUNTER, INCREMENT
+from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import STAGES, Ring
 
 pytestmark = pytest.mark.thorough
@@ -61,7 +61,7 @@ def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monke
     hand.go(new, hand.b, hand.c, via=new)
     hand.until(lambda: 2 <= len(list(hand.stores[new].scan(OBJECTS))) < 10)
     hand.kill(new)
-    monkeypatch.setattr(recount, "SLICE_ROWS", 0)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.start(new)
     assert node.replica.trees.unknown
     hand.hold = lambda src, dst, msg: dst == new and isinstance(msg, m.RootsAre)

@@ -10,7 +10,7 @@ import pytest
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def history(seed: int) -> list[Any]:

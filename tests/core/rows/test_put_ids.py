@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def test_value_is_visible_again_after_its_successor_is_lost_everywhere():

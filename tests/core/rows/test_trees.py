@@ -14,11 +14,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.node import Node
-from dynamo.core.rows import recount
+from dynamo.core.rows import tree_rebuild
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, MerkleTree, MerkleTrees
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import CLUSTER, ManualRing
+from tests.support.manual_ring import CLUSTER, ManualRing
 
 PARTITIONS = 4
 KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in range(24)]
@@ -232,7 +232,7 @@ def test_trees_are_rebuilt_incrementally_while_the_node_serves(monkeypatch):
     hand = filled()
     before = packed(hand.nodes["n1"])
     hand.kill("n1")
-    monkeypatch.setattr(recount, "SLICE_ROWS", 40)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 40)
     node = hand.start("n1")
     trees = node.replica.trees
     assert trees.unknown
@@ -250,7 +250,7 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
     """riak_kv#689: tree rebuilds took a third of a ring's capacity and could not be stopped."""
     hand = filled()
     hand.kill("n1")
-    monkeypatch.setattr(recount, "SLICE_ROWS", 1)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
     node = hand.start("n1")
     trees = node.replica.trees
 
@@ -278,7 +278,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
         for i in range(40):
             hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
         hand.kill("n1")
-        monkeypatch.setattr(recount, "SLICE_ROWS", 1)
+        monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
         node = hand.start("n1")
         hand.isolate("n1")  # so that it cannot sync
         for partition in range(node.config.partitions):
@@ -300,8 +300,8 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     hand = ManualRing(partitions=1)
     for i in range(30):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
-    monkeypatch.setattr(recount, "SLICE_ROWS", 1)
-    monkeypatch.setattr(recount, "SLICE_MS", 100_000)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
+    monkeypatch.setattr(tree_rebuild, "SLICE_MS", 100_000)
     for name in hand.names:
         hand.kill(name)
         hand.start(name)
@@ -325,7 +325,7 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
     hand.isolate("n1")
     hand.put("n2", "not at n1", key="other", ms=900)
     hand.kill("n1")
-    monkeypatch.setattr(recount, "SLICE_ROWS", 0)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.start("n1")
     node.replica.identity.set_synced(0, False)
     node.exchange.watch(0)

@@ -12,7 +12,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import CLUSTER, ManualRing
+from tests.support.manual_ring import CLUSTER, ManualRing
 
 
 class Twins(ManualRing):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.safety.rollback import BEAT_ROUNDS
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 
 
 def test_rollback_is_detected_while_one_of_two_peers_is_down():

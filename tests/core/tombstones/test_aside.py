@@ -22,11 +22,11 @@ from dynamo.client.encoding.codec import AUTO
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
-from dynamo.core.rows.kept import quarantine_row
+from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
 from dynamo.net.addresses import Address
 from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.removed_node import NEW, Parted, away
 from tests.support.tombstones import delete, ring_in_hand
 

@@ -13,7 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, EXPIRY, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.tombstones import delete, ring_in_hand, rows
 
 QUIET_MS = 310  # with the deadlines below

@@ -9,7 +9,7 @@ from dynamo.core.base.spaces import META
 from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
-from tests.support.hand import ManualRing
+from tests.support.manual_ring import ManualRing
 from tests.support.tombstones import delete, ring_in_hand
 
 

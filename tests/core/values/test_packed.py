@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import convergent as cv
+from dynamo.core.values import crdt as cv
 from dynamo.core.values import packed
 
 

@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo.core.values import dvv
-from dynamo.core.values.convergent import merge_contexts
+from dynamo.core.values.crdt import merge_contexts
 
 
 def visible_values(

@@ -2,7 +2,7 @@
 
 Partitions do not move automatically here. Each test sets the phase of every node, and only requests
 and the ownership registers that they carry are delivered. `test_moves` tests the moves themselves,
-and `test_fences_model` tests the rules.
+and `test_epoch_check_model` tests the rules.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.coordinator import epoch_check
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.routing import Routing
-from tests.support.hand import ManualRing, value_id
+from tests.support.manual_ring import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 

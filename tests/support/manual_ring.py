@@ -18,7 +18,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.node import ClusterIdentity, Node
-from dynamo.core.values import convergent, dvv
+from dynamo.core.values import crdt, dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.storage.memory import MemoryStore
 
@@ -312,8 +312,8 @@ class ManualRing:
         answer = self.get(via, key, **options)
         assert answer is not None, "no response"
         assert isinstance(answer, m.GetOk), answer
-        states = [convergent.decode(payload) for _, payload, *_ in answer.values]
-        return convergent.value(convergent.merge(states), bytes.decode) if states else None
+        states = [crdt.decode(payload) for _, payload, *_ in answer.values]
+        return crdt.value(crdt.merge(states), bytes.decode) if states else None
 
     def context(self, via: str, key: str = "k") -> bytes:
         answer = self.get(via, key)

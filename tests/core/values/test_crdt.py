@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import convergent as cv
-from dynamo.core.values.convergent import (
+from dynamo.core.values import crdt as cv
+from dynamo.core.values.crdt import (
     ADD,
     COUNTER,
     ENABLE,

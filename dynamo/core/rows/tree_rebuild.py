@@ -18,9 +18,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.pace import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
