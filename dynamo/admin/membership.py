@@ -31,7 +31,7 @@ class Membership:
         self.views = {name: view for name, view in views.items() if "members" in view}
         self.table = table
         self._goals = table["goals"] if table else []
-        self._registers = table["registers"] if table else []
+        self._ownerships = table["registers"] if table else []
         self.running = [task for task in tasks if task["state"] == "running"]
 
     @cached_property
@@ -73,7 +73,7 @@ class Membership:
         """Partitions that are not yet on their target replicas."""
         goals = self._goals
         partition_ids = []
-        for partition, (_, phase, cur, _) in enumerate(self._registers):
+        for partition, (_, phase, cur, _) in enumerate(self._ownerships):
             goal = goals[partition] if partition < len(goals) else ()
             if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(cur)):
                 partition_ids.append(partition)
@@ -84,7 +84,7 @@ class Membership:
         gains = loses = 0
         goals = self._goals
         for partition in self.moving:
-            _, _, cur, coming = self._registers[partition]
+            _, _, cur, coming = self._ownerships[partition]
             goal = (goals[partition] if partition < len(goals) else ()) or coming
             gains += name in goal and name not in cur
             loses += name in cur and name not in goal
@@ -121,7 +121,7 @@ class Membership:
         if not self.moving:
             return ""
         count = len(self.moving)
-        text = f"{plural(count, 'partition')} of {len(self._registers):,} "
+        text = f"{plural(count, 'partition')} of {len(self._ownerships):,} "
         text += "has yet to move" if count == 1 else "have yet to move"
         what = [f"{'; '.join(task['changes'])}, {task['task']}" for task in self.running]
         return text + (f" ({' · '.join(what)})" if what else "")

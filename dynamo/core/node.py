@@ -475,7 +475,7 @@ class Node:
         self.aside.run(now_ms)
 
     def _update_peers(self, now_ms: int) -> None:
-        """Monitor the current peers, and count the other nodes that the registers name."""
+        """Monitor the current peers, and count the other nodes in the ownership table."""
         peers, writers = self.cluster.peers(), self.table.writers
         known = {*peers, self.name}
         named = {

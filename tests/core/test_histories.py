@@ -507,13 +507,13 @@ def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
     hand = ManualRing()
     a, b, c = hand.owners()
     partition = hand.partition()
-    register = hand.nodes[a].table.registers[partition]
+    ownership = hand.nodes[a].table.ownerships[partition]
     for name in (b, c):
-        hand.nodes[name].cluster.adopt(partition, register._replace(ver=2))
-    assert hand.nodes[a].table.registers[partition].ver == 1
+        hand.nodes[name].cluster.adopt(partition, ownership._replace(ver=2))
+    assert hand.nodes[a].table.ownerships[partition].ver == 1
     answer = hand.put(a, "v1")
     assert isinstance(answer, m.PutOk)
-    assert hand.nodes[a].table.registers[partition].ver == 2, "the refusal updated the register"
+    assert hand.nodes[a].table.ownerships[partition].ver == 2, "the refusal updated the register"
     assert hand.read(b) == ["v1"]
     assert any(isinstance(message, m.Refused) for _, _, message in hand.sent)
 
@@ -826,7 +826,9 @@ def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
     hand = ManualRing(timeout_ms_max=1_000)
     a, b, c = hand.owners()
     partition = hand.partition()
-    hand.nodes[b].cluster.adopt(partition, hand.nodes[a].table.registers[partition]._replace(ver=2))
+    hand.nodes[b].cluster.adopt(
+        partition, hand.nodes[a].table.ownerships[partition]._replace(ver=2)
+    )
     hand.hold = lambda src, dst, message: src == c and isinstance(message, m.IdIs)
     answer = hand.put(a, "x", attempt=1)
     sent = [message for _, dst, message in hand.sent if dst == b]

@@ -68,8 +68,8 @@ class FakeRing:
         owners = {name for names in self.cur for name in names}
         inside = [n for n, x in self.nodes.items() if x.status in ("in", "leaving") or n in owners]
         members = [Member(n, "127.0.0.1", self.nodes[n].port, 1) for n in inside]
-        registers = [Ownership(1, 0, 0, owners, ()) for owners in self.cur]
-        names, packed = Table(members, 3, self.partitions, registers).packed_owners()
+        ownerships = [Ownership(1, 0, 0, owners, ()) for owners in self.cur]
+        names, packed = Table(members, 3, self.partitions, ownerships).packed_owners()
         listed = [[n, "127.0.0.1", self.nodes[n].port] for n in names]
         reply = m.RingIs(1, "shop", 37, 3, self.partitions, 0, 0, listed, packed, [])
         return {next(iter(nodes)): reply}
@@ -136,11 +136,13 @@ class FakeRing:
         return head | {"members": members, "staged": self.staged}
 
     def _table(self, name: str) -> dict[str, Any]:
-        registers = []
+        ownerships = []
         for cur, goal in zip(self.cur, self.goals, strict=True):
             moving = bool(goal) and {*goal} != {*cur}
-            registers.append([1, 0, list(cur), []] if not moving else [9, 1, list(cur), list(goal)])
-        return {"registers": registers, "goals": [list(goal) for goal in self.goals]}
+            ownerships.append(
+                [1, 0, list(cur), []] if not moving else [9, 1, list(cur), list(goal)]
+            )
+        return {"registers": ownerships, "goals": [list(goal) for goal in self.goals]}
 
     def _tasks(self, name: str) -> dict[str, Any]:
         return {"node": name, "tasks": self.tasks}

@@ -45,8 +45,8 @@ class Ring(ManualRing):
         goal = Goal(self.tasks << ring.BALLOT_BITS, tie_of(owners, ()), owners)
         node.cluster.change(f"g/{number}", goal)
 
-    def register(self, name: str) -> Ownership:
-        return self.nodes[name].table.registers[self.partition()]
+    def ownership(self, name: str) -> Ownership:
+        return self.nodes[name].table.ownerships[self.partition()]
 
     def until(self, met: Callable[[], bool], ms: int = 15_000) -> int:
         """Run until `met()` is true, and return the elapsed virtual time in milliseconds."""
@@ -65,12 +65,13 @@ class Ring(ManualRing):
         return self.until(lambda: self.is_done(*owners), ms)
 
     def is_done(self, *owners: str) -> bool:
-        found = [node.table.registers[self.partition()] for node in self.nodes.values()]
+        found = [node.table.ownerships[self.partition()] for node in self.nodes.values()]
         return all(r.phase in (STABLE, DONE) and r.cur == owners for r in found)
 
     def why(self) -> str:
         lines = [
-            f"{name} {self.register(name)} {node.moves.view()}" for name, node in self.nodes.items()
+            f"{name} {self.ownership(name)} {node.moves.view()}"
+            for name, node in self.nodes.items()
         ]
         return "\n".join(lines)
 

@@ -395,8 +395,8 @@ class Changes:
     def _is_empty(self) -> bool:
         """Return whether this node knows the ring and has no remaining data or responsibilities."""
         cluster, me = self._cluster, self._cluster.name
-        registers = cluster.table.registers
-        if not cluster.confirmed or not all(register.ver for register in registers):
+        ownerships = cluster.table.ownerships
+        if not cluster.confirmed or not all(ownership.ver for ownership in ownerships):
             return False
         if self._hints.counts() or not self._replica.empty or cluster.table.partitions_of(me):
             return False
@@ -405,7 +405,7 @@ class Changes:
     def _may_mend(self) -> bool:
         """Return whether there are tasks and this node is responsible for replanning them."""
         cluster = self._cluster
-        if not cluster.confirmed or not cluster.tasks or not cluster.table.registers[0].ver:
+        if not cluster.confirmed or not cluster.tasks or not cluster.table.ownerships[0].ver:
             return False
         up = self._detector.state
         return next((n for n in cluster.table.names if up(n) == UP), "") == cluster.name

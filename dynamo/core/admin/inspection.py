@@ -347,7 +347,7 @@ class Inspection:
         """Return a key's placement, its row and hint here, and which of `actors` were purged."""
         storage_key = ring.storage_key(full, self._config.partitions)
         partition = partition_of_storage_key(storage_key)
-        register = self._table.registers[partition]
+        ownership = self._table.ownerships[partition]
         record: bytes = self._store.get(OBJECTS, storage_key) or b""
         # Do not quarantine a corrupt record here: queries have no side effects.
         corrupt = bool(record) and not intact(storage_key, record)
@@ -356,12 +356,12 @@ class Inspection:
         return {
             "node": self._name,
             "arc": partition,
-            "ver": register.ver,
-            "phase": register.phase,
-            "owners": list(register.cur),
+            "ver": ownership.ver,
+            "phase": ownership.phase,
+            "owners": list(ownership.cur),
             "fallbacks": self._table.fallbacks(partition, lambda name: True),
-            "owner": self._name in register.cur,
-            "synced": self._name in register.cur and self._replica.identity.synced(partition),
+            "owner": self._name in ownership.cur,
+            "synced": self._name in ownership.cur and self._replica.identity.synced(partition),
             "corrupt": corrupt or self._store.get(CORRUPT, storage_key) is not None,
             "row": self._object(storage_key, record[CHECKSUM_BYTES:])
             if record and not corrupt

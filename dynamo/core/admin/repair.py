@@ -65,7 +65,7 @@ class Repair:
 
     def _lost(self) -> list[str]:
         """Return the hex full keys that are quarantined here and have no intact replica."""
-        registers, me = self._table.registers, self._me
+        ownerships, me = self._table.ownerships, self._me
         open_ = self._exchange.sync_status.open  # these may still be repaired
         missing = [
             (storage_key, partition_of_storage_key(storage_key))
@@ -74,7 +74,7 @@ class Repair:
         lost = [
             full_key_of(storage_key).hex()
             for storage_key, partition in missing
-            if me in registers[partition].readers and partition not in open_
+            if me in ownerships[partition].readers and partition not in open_
         ]
         return lost[:LOST_MAX]
 

@@ -78,8 +78,8 @@ class RingView:
             "n": cluster.table.n,
             "partitions": cluster.table.partitions,
             "registers": [
-                (register.ver, register.phase, register.cur, register.next)
-                for register in cluster.table.registers
+                (ownership.ver, ownership.phase, ownership.cur, ownership.next)
+                for ownership in cluster.table.ownerships
             ],
             "goals": [goal.owners for goal in cluster.goals],
         }
@@ -132,7 +132,7 @@ class RingView:
         gone: list[str] = []
         for partition in standing.open:
             cur, goal = (
-                self._cluster.table.registers[partition].cur,
+                self._cluster.table.ownerships[partition].cur,
                 self._cluster.goals[partition].owners,
             )
             silent.update(name for name in goal if name not in cur and self._state(name) != UP)

@@ -87,7 +87,7 @@ class Usage:
             partition = partition_of_storage_key(start)
             if len(start) < 2 or partition >= table.partitions:
                 raise ValueError(f"cursor {cursor[:16]!r} is in no partition")
-            is_replica = self._cluster.name in table.registers[partition].readers
+            is_replica = self._cluster.name in table.ownerships[partition].readers
             if not is_replica or not self._replica.identity.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue

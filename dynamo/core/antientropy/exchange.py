@@ -73,9 +73,9 @@ class Exchange:
         self._due_ms = 0
         self.ready = True
         self._followed = [UNKNOWN] * context.config.partitions
-        for partition, register in enumerate(self._table.registers):
+        for partition, ownership in enumerate(self._table.ownerships):
             # A transfer that completed before a restart is still complete.
-            whole = gaining(register) == context.name and self._replica.identity.synced(partition)
+            whole = gaining(ownership) == context.name and self._replica.identity.synced(partition)
             self.follow(partition, context.started_ms)
             if whole:
                 self._replica.identity.set_synced(partition, True)
@@ -85,15 +85,15 @@ class Exchange:
 
     def follow(self, partition: int, now_ms: int) -> None:
         """Apply any change to a partition's ownership record."""
-        before, register = self._followed[partition], self._table.registers[partition]
-        if register is before:
+        before, ownership = self._followed[partition], self._table.ownerships[partition]
+        if ownership is before:
             return
-        self._followed[partition] = register
+        self._followed[partition] = ownership
         self.stir()
-        self.peer_progress.follow(partition, before, register, now_ms)
-        if register.ver != before.ver or register.phase != COPYING:
+        self.peer_progress.follow(partition, before, ownership, now_ms)
+        if ownership.ver != before.ver or ownership.phase != COPYING:
             self.copies.drop(partition)
-        self.sync_status.follow(partition, before, register)
+        self.sync_status.follow(partition, before, ownership)
         self._look_ready()
 
     def _look_ready(self) -> None:
@@ -167,8 +167,8 @@ class Exchange:
 
     def allow(self, partition: int, peer: str, needed: int) -> None:
         """Approve a source for a transfer that requires `needed` syncs started from now on."""
-        register = self._table.registers[partition]
-        stay = () if gaining(register) else register.next
+        ownership = self._table.ownerships[partition]
+        stay = () if gaining(ownership) else ownership.next
         self.copies.allow(partition, peer, needed, stay)
         self.stir()
 
@@ -257,7 +257,7 @@ class Exchange:
             self.schedule.ask(walk, now_ms)
         for copy in self.copies.whole():
             self.stats["copies_whole"] += 1
-            if gaining(self._table.registers[copy.partition]) == self._me:
+            if gaining(self._table.ownerships[copy.partition]) == self._me:
                 self._replica.identity.set_synced(copy.partition, True)
 
     # --- responses
@@ -328,9 +328,9 @@ class Exchange:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
         other = self.sync_status.learn(sender, ballots)
         for partition in list(other)[:TAUGHT_MAX]:
-            register = self._table.registers[partition]
-            cur, coming = list(register.cur), list(register.next)
-            lesson = m.Register(next(self._reqs), partition, *register[:3], cur, coming)
+            ownership = self._table.ownerships[partition]
+            cur, coming = list(ownership.cur), list(ownership.next)
+            lesson = m.Register(next(self._reqs), partition, *ownership[:3], cur, coming)
             self._outbox.append((sender, lesson))
         return other
 

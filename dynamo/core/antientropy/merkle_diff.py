@@ -270,14 +270,14 @@ class MerkleDiff:
             if walk.stays:
                 held = dvv.context_of(dvv.decode(theirs))
                 walk.pushed[storage_key] = dvv.context_of(clock), held
-            register = self._table.registers[walk.partition]
+            ownership = self._table.ownerships[walk.partition]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
                 0,
                 wait_ms,
                 full_key_of(storage_key),
-                register.ver,
-                register.phase,
+                ownership.ver,
+                ownership.phase,
                 "",
                 0,
                 0,

@@ -57,11 +57,11 @@ class Peer:
             known.pop(partition, None)
 
 
-def partners(register: Ownership) -> tuple[str, ...]:
+def partners(ownership: Ownership) -> tuple[str, ...]:
     """The nodes that take part in a partition's regular anti-entropy."""
-    if register.phase == COPYING:
-        return register.cur
-    return (*register.cur, *(name for name in register.next if name not in register.cur))
+    if ownership.phase == COPYING:
+        return ownership.cur
+    return (*ownership.cur, *(name for name in ownership.next if name not in ownership.cur))
 
 
 class PeerProgress:
@@ -80,9 +80,9 @@ class PeerProgress:
         """Signal that there may be new work."""
         self.has_work = self._turn.awake = True
 
-    def follow(self, partition: int, before: Ownership, register: Ownership, now_ms: int) -> None:
+    def follow(self, partition: int, before: Ownership, ownership: Ownership, now_ms: int) -> None:
         """Apply a change to a partition's replica set."""
-        theirs, mine = partners(before), partners(register)
+        theirs, mine = partners(before), partners(ownership)
         for name in theirs if self._me in theirs else ():
             if name not in mine or self._me not in mine:
                 self._part(name, partition)

@@ -243,7 +243,7 @@ class GetOk(WithValues, tag=17):
     acked: list[Any]  # with EXPLAIN, ends with a trace (see `tracing`)
     # 0 for a complete response. Otherwise this is one replica's data, and the lowest byte says how
     # many such responses are needed, all with the same `part` and `check`. The higher bytes hold
-    # the version and phase of the partition's register.
+    # the version and phase of the partition's ownership record.
     part: int = 0
     check: bytes = b""  # the stored record's checksum
     identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)

@@ -73,8 +73,8 @@ class WithRegister(Message):
     next: list[Any]
 
     @property
-    def register(self) -> tuple[int, int, int, list[Any], list[Any]]:
-        """The ownership record's fields, for `read_register`."""
+    def ownership_fields(self) -> tuple[int, int, int, list[Any], list[Any]]:
+        """The ownership record's fields, for `parse_ownership`."""
         return self.ver, self.phase, self.tie, self.cur, self.next
 
 

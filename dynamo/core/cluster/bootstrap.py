@@ -111,7 +111,7 @@ class Bootstrap:
         if ring is None:
             return False
         return self._disk not in ring or (
-            all(register.ver for register in cluster.table.registers)
+            all(ownership.ver for ownership in cluster.table.ownerships)
             and all(name in cluster.wishes for name in self._founders)
         )
 

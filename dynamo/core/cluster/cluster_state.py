@@ -133,7 +133,7 @@ class ClusterState:
         self.stable_hash = 0  # without the items that writes and deletes routinely change
         self._buckets: dict[int, int] = {}
         self.news: dict[str, None] = {}  # keys of changed items; `gossip` clears it
-        # Partitions whose register or goal changed; `moves` clears it.
+        # Partitions whose ownership or goal changed; `moves` clears it.
         self.moved: dict[int, None] = {}
         self.newly_collected: dict[int, None] = {}  # newly collected partitions; `marks` clears it
         self.membership_version = 0  # incremented when a node joins, leaves or changes its address
@@ -191,8 +191,8 @@ class ClusterState:
                 self._set("n/" + name, Record(0, host, client_port, peer_port, zone))
             self._set("w/" + name, DesiredStatus(1, IN, weight, 0))
         first = Table(founders, self._config.n, self._config.partitions)
-        for partition, register in enumerate(first.registers):
-            self._set(f"r/{partition}", register)
+        for partition, ownership in enumerate(first.ownerships):
+            self._set(f"r/{partition}", ownership)
         self.news.clear()  # every initial member computes the same items
         if [member.name for member in founders] == [self.name]:
             self._confirm()  # there is no other node to hear from
@@ -201,8 +201,8 @@ class ClusterState:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
         first = Table(founders, self._config.n, self._config.partitions)
         self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in founders])
-        for partition, register in enumerate(first.registers):
-            self.adopt(partition, register)
+        for partition, ownership in enumerate(first.ownerships):
+            self.adopt(partition, ownership)
         if len(founders) == 1:
             self.confirm()
 
@@ -434,7 +434,7 @@ class ClusterState:
         Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
         vote: the replicas are the same, and every proposal has a higher version.
         """
-        first, held = (FIRST_VER, STABLE), self.table.registers[partition]
+        first, held = (FIRST_VER, STABLE), self.table.ownerships[partition]
         if not self._founders or held == received or not held.epoch == received.epoch == first:
             return False
         if sorted(held.cur) != sorted(received.cur):
@@ -444,16 +444,16 @@ class ClusterState:
         if legacy[partition] not in (held.cur, received.cur):
             return False
         for other, owners in enumerate(legacy):
-            register = self.table.registers[other]
-            if register.epoch == first and sorted(register.cur) == sorted(owners):
+            ownership = self.table.ownerships[other]
+            if ownership.epoch == first and sorted(ownership.cur) == sorted(owners):
                 self._set(f"r/{other}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
 
-    def adopt(self, partition: int, register: Ownership) -> bool:
-        """Adopt a register if it is newer (R3), and return whether it was."""
-        if register[:3] <= self.table.registers[partition][:3]:
+    def adopt(self, partition: int, ownership: Ownership) -> bool:
+        """Adopt an ownership record if it is newer (R3), and return whether it was."""
+        if ownership[:3] <= self.table.ownerships[partition][:3]:
             return False
-        self._set(f"r/{partition}", register)
+        self._set(f"r/{partition}", ownership)
         if self._unsettled:
             self._settle()
         elif self.closed:
@@ -529,7 +529,7 @@ class ClusterState:
         self.news[key] = None
         kind, rest = key[0], key[2:]
         if kind == "r":
-            self._put_register(int(rest), item)
+            self._put_ownership(int(rest), item)
         elif kind == "g":
             self.goals[int(rest)] = item
             self.moved[int(rest)] = None
@@ -551,11 +551,11 @@ class ClusterState:
         bucket = bucket_of(key)
         self._buckets[bucket] = self._buckets.get(bucket, 0) ^ digest
 
-    def _put_register(self, partition: int, register: Ownership) -> None:
-        if not self.table.registers[partition].ver:
+    def _put_ownership(self, partition: int, ownership: Ownership) -> None:
+        if not self.table.ownerships[partition].ver:
             self._unknown_partitions -= 1
         before = self.table.writers(partition)
-        self.table.adopt(partition, register)
+        self.table.adopt(partition, ownership)
         after = self.table.writers(partition)
         self._owned.subtract(before)
         self._owned.update(after)
@@ -577,8 +577,8 @@ class ClusterState:
         """Return the item stored under a key, or None."""
         rest = key[2:]
         if key[0] == "r":
-            register = self.table.registers[int(rest)]
-            return register if register.ver else None
+            ownership = self.table.ownerships[int(rest)]
+            return ownership if ownership.ver else None
         if key[0] == "g":
             goal = self.goals[int(rest)]
             return goal if goal.ver else None

@@ -81,13 +81,13 @@ def _matches(owners: Owners, goal: Owners) -> bool:
 
 def present(cluster: ClusterState) -> list[Owners]:
     """Return the replicas that currently serve reads, for each partition."""
-    return [register.readers for register in cluster.table.registers]
+    return [ownership.readers for ownership in cluster.table.ownerships]
 
 
 def wanted(cluster: ClusterState) -> list[Owners]:
     """Return each partition's owners after all committed changes finish."""
-    pairs = zip(cluster.goals, cluster.table.registers, strict=True)
-    return [goal.owners if goal.ver else register.readers for goal, register in pairs]
+    pairs = zip(cluster.goals, cluster.table.ownerships, strict=True)
+    return [goal.owners if goal.ver else ownership.readers for goal, ownership in pairs]
 
 
 def members_with(
@@ -250,8 +250,8 @@ def standings(cluster: ClusterState) -> dict[int, Standing]:
 
 def arrived(cluster: ClusterState, partition: int) -> bool:
     """Return whether a partition is stable on its target owners."""
-    register, goal = cluster.table.registers[partition], cluster.goals[partition]
-    return not register.next and (not goal.ver or _matches(register.cur, goal.owners))
+    ownership, goal = cluster.table.ownerships[partition], cluster.goals[partition]
+    return not ownership.next and (not goal.ver or _matches(ownership.cur, goal.owners))
 
 
 def leavers(cluster: ClusterState, number: int) -> list[str]:

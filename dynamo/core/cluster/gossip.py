@@ -456,7 +456,7 @@ class Gossip:
             self.stats["gossip_gone_told"] += 1
             self.send_status(sender, sender)
             # Its state is ignored, but it needs ours to find the owners of the rows that it must
-            # hand off. The registers on its disk may still list it as an owner.
+            # hand off. The table on its disk may still list it as an owner.
             self._send_hashes(sender)
 
     def send_status(self, name: str, receiver: str) -> None:

@@ -6,7 +6,7 @@
     s/NAME   Staged      an uncommitted change to the node              ver
     l/NAME   Life        latest boot (`rollback`); written by the node  number
     t/NUMBER Task        a committed change                             state
-    r/ARC    Register    the current owners of a partition              (ver, phase, tie)
+    r/ARC    Ownership   the current owners of a partition              (ver, phase, tie)
     g/ARC    Goal        the target owners of a partition               (ver, tie)
     c/ARC    Mark        the latest tombstone collection                number
     k/NAME   Key         an access key and its grants                   ver, revoked
@@ -170,7 +170,7 @@ class Properties(NamedTuple):
 
 NO_PROPERTIES = Properties()
 NO_GOAL = Goal(0, 0, ())
-UNKNOWN = Ownership(0, 0, 0, (), ())  # a partition's register until the ring state is received
+UNKNOWN = Ownership(0, 0, 0, (), ())  # until the cluster state is received
 Item = tuple[Any, ...]
 
 
@@ -264,26 +264,26 @@ def _task(item: Item) -> Task:
     )
 
 
-def read_register(item: Iterable[Any]) -> Ownership:
-    """Parse an untrusted register. Raises ValueError or TypeError if it is invalid."""
+def parse_ownership(item: Iterable[Any]) -> Ownership:
+    """Parse an untrusted ownership record. Raises ValueError or TypeError if it is invalid."""
     ver, phase, tie, cur, coming = item
-    register = Ownership(
+    ownership = Ownership(
         _int(ver, 1),
         _int(phase, ring.STABLE, ring.DONE),
         _int(tie, 0, 1 << 63),
         _names(cur),
         _names(coming),
     )
-    moving = register.phase in (ring.COPYING, ring.SWITCHED)
-    if not register.cur or moving != bool(register.next):
+    moving = ownership.phase in (ring.COPYING, ring.SWITCHED)
+    if not ownership.cur or moving != bool(ownership.next):
         raise ValueError("register has no owners, or has next owners without a transfer")
-    if register.tie != tie_of(register.cur, register.next):
+    if ownership.tie != tie_of(ownership.cur, ownership.next):
         raise ValueError("tie-breaker does not match the owners")
     # A version must match the hash of its lists. In phase DONE, those lists are no longer known.
-    ballot = register.ver ^ register.tie
-    if register.round and register.phase != ring.DONE and ballot & (1 << ring.BALLOT_BITS) - 1:
+    ballot = ownership.ver ^ ownership.tie
+    if ownership.round and ownership.phase != ring.DONE and ballot & (1 << ring.BALLOT_BITS) - 1:
         raise ValueError("version does not match the owners")
-    return register
+    return ownership
 
 
 def _goal(item: Item) -> Goal:
@@ -332,7 +332,7 @@ KINDS: dict[str, Kind] = {
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
     "l": Kind(Boot, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
-    "r": Kind(Ownership, read_register, lambda x: x[:3], lambda x: x.round, per_partition=True),
+    "r": Kind(Ownership, parse_ownership, lambda x: x[:3], lambda x: x.round, per_partition=True),
     # If both sides of a network partition change a key, a revocation wins.
     "k": Kind(Key, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
     "p": Kind(Properties, _properties, lambda x: x, lambda x: x.ver),

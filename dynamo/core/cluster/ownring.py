@@ -1,6 +1,6 @@
 """Turns a copy of a ring into an independent ring with the same data at new addresses.
 
-Everything that determines data placement is kept: ownership registers, goals, tombstone collection
+Everything that determines data placement is kept: ownership records, goals, tombstone collection
 marks, ballots and bucket properties. Members and addresses come from the new configuration files,
 as at bootstrap. Boot records, access keys and planned changes belong to the original ring and are
 dropped.
@@ -57,15 +57,15 @@ def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:
 
 
 def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: int, n: int) -> None:
-    registers, goals, wishes = (_items(rows, kind) for kind in "rgw")
-    if len(registers) != partitions:
+    ownerships, goals, wishes = (_items(rows, kind) for kind in "rgw")
+    if len(ownerships) != partitions:
         raise Unfit(
-            f"the source ring has {len(registers)} partitions, but this one has {partitions}: set "
-            f"partitions = {len(registers)} in every node's configuration file"
+            f"the source ring has {len(ownerships)} partitions, but this one has {partitions}: set "
+            f"partitions = {len(ownerships)} in every node's configuration file"
         )
-    owners = [(*found.cur, *found.next) for found in registers.values()]
+    owners = [(*found.cur, *found.next) for found in ownerships.values()]
     owners += [found.owners for found in goals.values()]
-    copies = max(len(found.cur) for found in registers.values())
+    copies = max(len(found.cur) for found in ownerships.values())
     if copies > n:
         raise Unfit(
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"

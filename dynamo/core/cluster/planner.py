@@ -72,7 +72,7 @@ def plan(table: Table, members: Members, n: int) -> list[Owners]:
 def tie_of(cur: Sequence[str], nxt: Sequence[str]) -> int:
     """Return a 63-bit hash of two owner lists that is the same on every node.
 
-    It orders registers that two sides of a network partition wrote under the same version.
+    It orders records that two sides of a network partition wrote under the same version.
     """
     # Lengths come first, so that different pairs of lists never encode to the same bytes.
     names = [name.encode() for name in (*cur, *nxt)]

@@ -3,8 +3,8 @@
     hash128(full key)   bits 0..15 of the digest | 12 bits | rest
                         top log2(Q): partition   | leaf    |
 
-The ring has Q equal partitions (Dynamo §6.2, strategy 3). Each has an ownership register `(ver,
-phase, tie, cur, next)` with its current and next owners. Registers merge per partition by the
+The ring has Q equal partitions (Dynamo §6.2, strategy 3). Each has an ownership record `(ver,
+phase, tie, cur, next)` with its current and next owners. Records merge per partition by the
 maximum of `(ver, phase, tie)`, so merge order does not matter.
 
     phase        reads use   writes need W of      state (see `moves`)
@@ -17,7 +17,7 @@ A version is a ballot: a round followed by BALLOT_BITS bits of the hash of the p
 Different proposals in a round thus have different versions, and equal proposals share one.
 
 Every request between nodes carries `(ver, phase)` and is served only if both nodes agree on it.
-Otherwise, the outdated node first receives the newer register.
+Otherwise, the outdated node first receives the newer record.
 
 A storage key is `partition u16 | leaf u16 | full key`, so each partition and each Merkle leaf is a
 contiguous range of the store. The leaf bits are below the partition bits for every Q. For a key in
@@ -28,7 +28,7 @@ Invariants
       the same one. Later tables are stored and never recomputed. Releases before 0.4.0 compute the
       same replica sets in another order (see `legacy_owners`).
   R2  The owners of a partition are distinct.
-  R3  A register's (ver, phase, tie) never decreases.
+  R3  An ownership record's (ver, phase, tie) never decreases.
 
 Sources: DeCandia et al. 2007, §4.2-4.3, §6.2.
 """
@@ -98,24 +98,24 @@ class Ownership(NamedTuple):
 
     @property
     def fields(self) -> tuple[int, int, int, list[str], list[str]]:
-        """Return the register in wire format."""
+        """Return the record in wire format."""
         return *self[:3], list(self.cur), list(self.next)
 
 
 def proposal(number: int, phase: int, cur: Sequence[str], nxt: Sequence[str]) -> Ownership:
-    """The register that proposes these lists in round `number`, 1 or above."""
+    """The ownership record that proposes these lists in round `number`, 1 or above."""
     tie = planner.tie_of(cur, nxt)
     ver = number << BALLOT_BITS | tie & (1 << BALLOT_BITS) - 1
     return Ownership(ver, phase, tie, tuple(cur), tuple(nxt))
 
 
-def advanced(register: Ownership) -> Ownership:
-    """Return the register in its next phase: COPYING to SWITCHED to DONE."""
-    if register.phase == COPYING:
-        return register._replace(phase=SWITCHED)
-    assert register.phase == SWITCHED, "only the register of a moving partition can advance"
-    tie = planner.tie_of(register.next, ())
-    return Ownership(register.ver, DONE, tie, register.next, ())
+def advanced(ownership: Ownership) -> Ownership:
+    """Return the record in its next phase: COPYING to SWITCHED to DONE."""
+    if ownership.phase == COPYING:
+        return ownership._replace(phase=SWITCHED)
+    assert ownership.phase == SWITCHED, "only the register of a moving partition can advance"
+    tie = planner.tie_of(ownership.next, ())
+    return Ownership(ownership.ver, DONE, tie, ownership.next, ())
 
 
 def full_key(bucket: bytes, key: bytes) -> bytes:
@@ -156,10 +156,10 @@ def partition_range(partition: int) -> tuple[bytes, bytes]:
 
 
 @lru_cache(maxsize=8)
-def _first_registers(
+def _first_ownerships(
     shape: tuple[tuple[str, str, int], ...], n: int, partitions: int
 ) -> tuple[Ownership, ...]:
-    """Return the initial register of every partition.
+    """Return the initial ownership record of every partition.
 
     The result is cached, because a process with many nodes needs the same one at each start. A
     simulated ring with frequent crashes spent a third of its time here.
@@ -175,9 +175,9 @@ def legacy_owners(founders: Sequence[Member], n: int, partitions: int) -> list[p
 
 
 class Table:
-    """The ownership table: all registers, with constant-time lookups for requests.
+    """The ownership table: all records, with constant-time lookups for requests.
 
-    `members` are the current members. Any other node named in a register, such as one that was
+    `members` are the current members. Any other node named in a record, such as one that was
     removed but not yet replaced, is never used as a fallback node.
     """
 
@@ -186,9 +186,9 @@ class Table:
         members: Sequence[Member],
         n: int,
         partitions: int,
-        registers: Sequence[Ownership] | None = None,
+        ownerships: Sequence[Ownership] | None = None,
     ) -> None:
-        """`registers` are the stored ones, or by default those of a new ring of `members`."""
+        """`ownerships` are the stored ones, or by default those of a new ring of `members`."""
         assert len({m.name for m in members}) == len(members), "member names must be unique"
         self.replicas = n  # as configured; `n` is capped by the number of members
         self.partitions = partitions
@@ -196,16 +196,16 @@ class Table:
         self._others: dict[int, tuple[Ownership, list[str]]] = {}
         self._walks: dict[int, list[str]] = {}  # partition -> its non-owners, in fallback order
         self.set_members(members)
-        if registers is None:
+        if ownerships is None:
             shape = tuple((m.name, m.zone, m.weight) for m in self.members.values())
-            registers = _first_registers(shape, n, partitions)
-        self.registers = list(registers)
-        assert len(self.registers) == partitions, "each partition must have one register"
-        self._readers = [register.readers for register in self.registers]
-        self._writers = [_union(register) for register in self.registers]
-        # The ring version shown to operators and clients: the total steps of all registers. It
-        # grows whenever a register advances, and equal tables have equal versions.
-        self.version = 1 + sum(_steps(register) for register in self.registers)
+            ownerships = _first_ownerships(shape, n, partitions)
+        self.ownerships = list(ownerships)
+        assert len(self.ownerships) == partitions, "each partition must have one register"
+        self._readers = [ownership.readers for ownership in self.ownerships]
+        self._writers = [_union(ownership) for ownership in self.ownerships]
+        # The ring version shown to operators and clients: the total steps of all records. It
+        # grows whenever a record advances, and equal tables have equal versions.
+        self.version = 1 + sum(_steps(ownership) for ownership in self.ownerships)
 
     def set_members(self, members: Sequence[Member]) -> None:
         """Replace the set of members."""
@@ -225,7 +225,7 @@ class Table:
 
     def write_sets(self, partition: int) -> tuple[tuple[str, ...], ...]:
         """The owner lists in each of which a write needs W acknowledgements."""
-        return self.registers[partition].write_sets
+        return self.ownerships[partition].write_sets
 
     def others(self, partition: int, me: str) -> list[str]:
         """Return the other owners in cyclic name order after `me`. Do not modify the result.
@@ -233,29 +233,29 @@ class Table:
         With this order, a node uses the same neighbour for most partitions, which batches requests
         into fewer frames while still spreading the load over all nodes.
         """
-        register = self.registers[partition]
+        ownership = self.ownerships[partition]
         known = self._others.get(partition)
-        if known is not None and known[0] is register:
+        if known is not None and known[0] is ownership:
             return known[1]
-        names = [name for name in register.readers if name != me]
+        names = [name for name in ownership.readers if name != me]
         names.sort(key=lambda name: (name < me, name))
-        self._others[partition] = (register, names)
+        self._others[partition] = (ownership, names)
         return names
 
-    def adopt(self, partition: int, register: Ownership) -> bool:
-        """Adopt a register if it is newer (R3), and return whether it was.
+    def adopt(self, partition: int, ownership: Ownership) -> bool:
+        """Adopt an ownership record if it is newer (R3), and return whether it was.
 
-        Only `ClusterState` calls this, because it also persists the register.
+        Only `ClusterState` calls this, because it also persists the record.
         """
-        held = self.registers[partition]
-        if register[:3] <= held[:3]:
+        held = self.ownerships[partition]
+        if ownership[:3] <= held[:3]:
             return False
-        self.registers[partition] = register
-        self._readers[partition] = register.readers
-        self._writers[partition] = _union(register)
+        self.ownerships[partition] = ownership
+        self._readers[partition] = ownership.readers
+        self._writers[partition] = _union(ownership)
         self._walks.clear()
         self.changes += 1
-        self.version += _steps(register) - _steps(held)
+        self.version += _steps(ownership) - _steps(held)
         return True
 
     def fallbacks(self, partition: int, usable: Callable[[str], bool]) -> list[str]:
@@ -294,19 +294,19 @@ class Table:
         )
 
     def check(self) -> None:
-        for partition, register in enumerate(self.registers):
-            assert len(set(register.cur)) == len(register.cur), "R2"
-            assert len(set(register.next)) == len(register.next), "R2"
-            assert 1 <= len(register.cur) <= self.replicas or not register.ver, "R2"
-            assert bool(register.next) == (register.phase in (COPYING, SWITCHED)), "phases"
-            assert self._readers[partition] == register.readers, "R3"
+        for partition, ownership in enumerate(self.ownerships):
+            assert len(set(ownership.cur)) == len(ownership.cur), "R2"
+            assert len(set(ownership.next)) == len(ownership.next), "R2"
+            assert 1 <= len(ownership.cur) <= self.replicas or not ownership.ver, "R2"
+            assert bool(ownership.next) == (ownership.phase in (COPYING, SWITCHED)), "phases"
+            assert self._readers[partition] == ownership.readers, "R3"
 
 
-def _union(register: Ownership) -> tuple[str, ...]:
-    if not register.next:
-        return register.cur
-    return (*register.cur, *(name for name in register.next if name not in register.cur))
+def _union(ownership: Ownership) -> tuple[str, ...]:
+    if not ownership.next:
+        return ownership.cur
+    return (*ownership.cur, *(name for name in ownership.next if name not in ownership.cur))
 
 
-def _steps(register: Ownership) -> int:
-    return (register.ver >> BALLOT_BITS) * 4 + register.phase
+def _steps(ownership: Ownership) -> int:
+    return (ownership.ver >> BALLOT_BITS) * 4 + ownership.phase

@@ -30,7 +30,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, read_register
+from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, parse_ownership
 from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
@@ -54,9 +54,11 @@ class EpochCheck:
         partition = message.arc
         # A node that does not know the partition yet rejects with an empty record.
         theirs = (
-            self.adopt(partition, message.register) if message.ver else self._unknown(partition)
+            self.adopt(partition, message.ownership_fields)
+            if message.ver
+            else self._unknown(partition)
         )
-        ours = self._table.registers[partition]
+        ours = self._table.ownerships[partition]
         if theirs[:3] < ours[:3]:
             self.stats["registers_taught"] += 1
             # Sent before the commit, like the retry below, which would otherwise overtake it.
@@ -83,13 +85,13 @@ class EpochCheck:
         if not 0 <= partition < self._table.partitions:
             raise Malformed("ownership record for an unknown partition")
         try:
-            register = read_register(fields)
+            ownership = parse_ownership(fields)
         except (TypeError, ValueError):
             raise Malformed("invalid replicas or phase in ownership record") from None
-        if register.round - self._table.registers[partition].round > JUMP_MAX:
+        if ownership.round - self._table.ownerships[partition].round > JUMP_MAX:
             raise Malformed("the ownership record's round is too far ahead")
-        if self._cluster.adopt(partition, register):
+        if self._cluster.adopt(partition, ownership):
             self.stats["registers_learnt"] += 1
             # Otherwise a power failure could lose the record, and the old epoch would be served.
             self._turn.sync = True
-        return register
+        return ownership

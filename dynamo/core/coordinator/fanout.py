@@ -141,13 +141,13 @@ class Fanout:
         self.replies.ahead.append((name, self._message(op, hint_target, optional)))
 
     def _message(self, op: PutOperation, hint_target: str, optional: bool = False) -> m.Replicate:
-        register, needed = op.register, not (op.done or optional)
+        ownership, needed = op.ownership, not (op.done or optional)
         return m.Replicate(
             op.req,
             self._operations.remaining_ms(op),
             op.key,
-            register.ver,
-            register.phase,
+            ownership.ver,
+            ownership.phase,
             hint_target,
             1 if needed else 0,
             1 if op.flags & DURABLE else 0,
@@ -242,7 +242,7 @@ class Fanout:
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
-        if op.register is not self._table.registers[op.partition]:
+        if op.ownership is not self._table.ownerships[op.partition]:
             self.retarget(op)
         else:
             self.send(op, peer, op.waiting[peer])

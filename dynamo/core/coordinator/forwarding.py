@@ -69,12 +69,12 @@ class ForwardOperation(Operation):
         request: m.Put | m.Get,
         storage_key: bytes,
         deadline_ms: int,
-        register: Ownership,
+        ownership: Ownership,
         fallback: Callable[[int], None],
     ) -> None:
         size = len(request.value) if isinstance(request, m.Put) else 0
         super().__init__(
-            client, request.req, request.key, storage_key, register, (), deadline_ms, 0, size
+            client, request.req, request.key, storage_key, ownership, (), deadline_ms, 0, size
         )
         self._config = config
         self._detector = routing.detector
@@ -97,9 +97,9 @@ class ForwardOperation(Operation):
 
     def _target_replicas(self) -> None:
         # Replicas that serve reads come first. A put can also go to one that only receives writes.
-        register = self.register
-        self.owners = register.readers
-        if self.is_put and register.next:
+        ownership = self.ownership
+        self.owners = ownership.readers
+        if self.is_put and ownership.next:
             writers = self._table.writers(self.partition)
             self.owners += tuple(name for name in writers if name not in self.owners)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
@@ -142,7 +142,7 @@ class ForwardOperation(Operation):
             if not self.open:
                 self._operations.add(self, due_ms)
             self._replies.ahead.append(
-                (owner, m.Forward(self.req, pack(request), *self.register.epoch))
+                (owner, m.Forward(self.req, pack(request), *self.ownership.epoch))
             )
             self._wait_until_ms = due_ms
             return due_ms
@@ -154,9 +154,9 @@ class ForwardOperation(Operation):
     def on_stale_epoch(self, peer: str) -> None:
         """Retry with the current replicas, starting with `peer` if it is one."""
         self.record_response(peer)
-        register = self._table.registers[self.partition]
-        if register is not self.register:
-            self.register = register
+        ownership = self._table.ownerships[self.partition]
+        if ownership is not self.ownership:
+            self.ownership = ownership
             self._stats["forwards_retargeted"] += 1
             self._target_replicas()
         if peer in self.owners:
@@ -216,7 +216,7 @@ class Forwarding:
         request: m.Put | m.Get,
         storage_key: bytes,
         deadline_ms: int,
-        register: Ownership,
+        ownership: Ownership,
         fallback: Callable[[int], None],
     ) -> None:
         """Forward a request. If no replica responds, call `fallback` with the attempt count."""
@@ -231,7 +231,7 @@ class Forwarding:
             request,
             storage_key,
             deadline_ms,
-            register,
+            ownership,
             fallback,
         )
         op.on_timeout(self._turn.now_ms)

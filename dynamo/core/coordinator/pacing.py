@@ -109,8 +109,8 @@ class CrdtPacer:
         else:
             # Give up early enough for the write to finish, or for the rejection to arrive.
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
-            register = self._table.registers[partition]
-            fields = (client, request.req, key, storage_key, register, (), until_ms, 0, size)
+            ownership = self._table.ownerships[partition]
+            fields = (client, request.req, key, storage_key, ownership, (), until_ms, 0, size)
             self._enqueue(QueuedWrite(self, start, cost, *fields))
 
     def advance(self) -> None:

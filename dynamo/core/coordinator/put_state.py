@@ -78,14 +78,14 @@ class PutOperation(Operation):
         client_req: int,
         key: bytes,
         storage_key: bytes,
-        register: Ownership,
+        ownership: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
         flags: int,
         size: int,
     ) -> None:
         Operation.__init__(
-            self, client, client_req, key, storage_key, register, owners, deadline_ms, flags, size
+            self, client, client_req, key, storage_key, ownership, owners, deadline_ms, flags, size
         )
         # Builds the value when its dot is assigned: a CRDT update, or a last-write-wins put.
         self.update: dvv.ValueBuilder | None = None
@@ -109,11 +109,11 @@ class PutOperation(Operation):
 
     def target_replicas(self, routing: Routing, default_w: int) -> None:
         """Target the partition's current replicas and cap W and PW at their number."""
-        register = self.register = routing.table.registers[self.partition]
+        ownership = self.ownership = routing.table.ownerships[self.partition]
         self.owners = routing.table.writers(self.partition)
         self.is_owner = routing.me in self.owners
         w, pw = self.levels
-        self.quorum = quorum_for_write(default_w, register.write_sets, w, pw)
+        self.quorum = quorum_for_write(default_w, ownership.write_sets, w, pw)
 
     def count_ack(self, node: str, hint_target: str) -> None:
         """Count `node` toward W, as a replica or as the fallback for `hint_target`."""

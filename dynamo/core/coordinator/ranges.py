@@ -80,11 +80,11 @@ class Ranges:
     def on_range(self, client: bytes, request: m.Range, sent_at_ms: int) -> None:
         """Start a listing, or reject it."""
         head = ring.storage_key(request.key, self._table.partitions)
-        register = self._table.registers[partition_of_storage_key(head)]
+        ownership = self._table.ownerships[partition_of_storage_key(head)]
         deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
         size = len(request.span.low) + len(request.span.high)
         op = RangeOperation(
-            client, request.req, request.key, head, register, (), deadline_ms, 0, size
+            client, request.req, request.key, head, ownership, (), deadline_ms, 0, size
         )
         op.request, op.ranges = request, self
         try:
@@ -94,9 +94,9 @@ class Ranges:
                 raise Rejected(m.INVALID, "a range needs a group and a limit of 1 or more")
             self._dispatch.check_load()
             self._dispatch.check_groups()
-            if not register.ver:
+            if not ownership.ver:
                 raise self._routing.unknown_ownership()
-            check_levels(register, r=request.r)
+            check_levels(ownership, r=request.r)
         except Rejected as refusal:
             self._cluster.stats["refused"] += 1
             self.fail(op, refusal)
@@ -106,8 +106,8 @@ class Ranges:
     def _start(self, op: RangeOperation) -> None:
         """Ask the current replicas, under a new request number so that earlier pages are void."""
         self._operations.close(op)
-        op.register = self._table.registers[op.partition]
-        op.owners = op.register.readers
+        op.ownership = self._table.ownerships[op.partition]
+        op.owners = op.ownership.readers
         wanted = op.request.r or properties_of(self._cluster.properties, op.key).r
         op.r = resolve_level(wanted, self._config.r, len(op.owners))
         op.acked, op.pages, op.waiting, op.retry_at_ms = [], [], {}, {}
@@ -126,7 +126,7 @@ class Ranges:
 
     def retry(self, op: RangeOperation, names: list[str]) -> None:
         """Ask these replicas again, or start over if the partition's ownership has changed."""
-        if op.register is not self._table.registers[op.partition]:
+        if op.ownership is not self._table.ownerships[op.partition]:
             self._start(op)
             return
         op.untried = [name for name in op.untried if name not in names]
@@ -142,7 +142,7 @@ class Ranges:
         round_trip_ms = self._routing.detector.round_trip_ms([name])
         op.retry_at_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
-        message = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.request.span)
+        message = m.ListRange(op.req, left_ms, op.key, *op.ownership.epoch, op.request.span)
         self._replies.ahead.append((name, message))
 
     def _page(self, head: bytes, span: m.Span) -> KeyPage | None:

@@ -166,8 +166,8 @@ class Reads:
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
         storage_key = ring.storage_key(key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
-        register = self._table.registers[partition]
-        if not register.ver:
+        ownership = self._table.ownerships[partition]
+        if not ownership.ver:
             raise self._routing.unknown_ownership()
         if flags & DIRECT:
             if not forwarded and self._serving.serve_direct_read(client, request, storage_key):
@@ -176,12 +176,12 @@ class Reads:
             request = replace(request, flags=flags)
         owners = self._table.owners(partition)
         op = GetOperation(
-            client, request.req, key, storage_key, register, owners, deadline_ms, flags, 0
+            client, request.req, key, storage_key, ownership, owners, deadline_ms, flags, 0
         )
         op.reads = self
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
-            check_levels(register, r=r, pr=pr)
+            check_levels(ownership, r=r, pr=pr)
         op.levels = (r, pr)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
@@ -194,14 +194,14 @@ class Reads:
                 request,
                 storage_key,
                 deadline_ms,
-                register,
+                ownership,
                 lambda attempt: self._coordinate_as_fallback(op),
             )
 
     def _target_replicas(self, op: GetOperation) -> None:
         """Target the partition's current replicas and cap R and PR at their number."""
-        op.register = self._table.registers[op.partition]
-        op.owners = op.register.readers
+        op.ownership = self._table.ownerships[op.partition]
+        op.owners = op.ownership.readers
         (r, pr), default, count = op.levels, self._config.r, len(op.owners)
         op.r = resolve_level(r, default, count)
         op.pr = resolve_level(pr, default, count) if pr else 0
@@ -262,10 +262,10 @@ class Reads:
 
     def on_stale_epoch(self, op: GetOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
-        moved = op.register is not self._table.registers[op.partition]
+        moved = op.ownership is not self._table.ownerships[op.partition]
         if op.repairing:
             # The read quorum remains valid. A former replica needs no repair.
-            op.register = self._table.registers[op.partition]
+            op.ownership = self._table.ownerships[op.partition]
             if peer not in self._table.writers(op.partition) or not self._repair(op, [peer]):
                 self._repaired(op, peer)
         elif op.done:
@@ -329,12 +329,12 @@ class Reads:
 
     def fetch(self, op: GetOperation, name: str) -> None:
         """Request a node's object if its checksum differs from the local one."""
-        register = op.register
+        ownership = op.ownership
         op.waiting[name] = ""
         op.fetched_ms = self._turn.now_ms
         left_ms = self._operations.remaining_ms(op)
         self.replies.ahead.append(
-            (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.checksum))
+            (name, m.Fetch(op.req, left_ms, op.key, ownership.ver, ownership.phase, op.checksum))
         )
 
     def hedge(self, op: GetOperation, now_ms: int) -> int:
@@ -391,7 +391,7 @@ class Reads:
     def _recheck_local_row(self, op: GetOperation) -> bool:
         """Count the local row if it has become synced, and return whether the read is complete."""
         me, replica, table = self._me, self._replica, self._table
-        if me in op.acked or not op.is_owner or op.register is not table.registers[op.partition]:
+        if me in op.acked or not op.is_owner or op.ownership is not table.ownerships[op.partition]:
             return False
         obj = replica.obj(op.storage_key)
         if not replica.counts_toward_r(op.partition, op.storage_key, obj):
@@ -516,7 +516,7 @@ class Reads:
 
     def _repair(self, op: GetOperation, names: list[str]) -> list[str]:
         """Send the merged object to replicas that differ, and return their names."""
-        merged, register = op.local, op.register
+        merged, ownership = op.local, op.ownership
         sent = []
         for name in names:
             known = op.responses.get(name)  # None: not asked
@@ -531,8 +531,8 @@ class Reads:
                         op.req,
                         wait_ms,
                         op.key,
-                        register.ver,
-                        register.phase,
+                        ownership.ver,
+                        ownership.phase,
                         "",
                         0,
                         0,

@@ -59,9 +59,9 @@ class Operation:
         "last_write_wins",
         "open",
         "owners",
+        "ownership",
         "partition",
         "refusals",
-        "register",
         "req",
         "retry_at_ms",
         "size",
@@ -76,7 +76,7 @@ class Operation:
         client_req: int,
         key: bytes,
         storage_key: bytes,
-        register: Ownership,
+        ownership: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
         flags: int,
@@ -87,7 +87,7 @@ class Operation:
         self.key = key
         self.storage_key = storage_key
         self.partition = partition_of_storage_key(storage_key)
-        self.register = register  # the ownership record of all its requests (F1)
+        self.ownership = ownership  # the ownership record of all its requests (F1)
         self.owners = owners
         self.refusals = 0
         self.deadline_ms = deadline_ms
@@ -202,9 +202,9 @@ class Operations:
         return min(max_ms, self.remaining_ms(op) // (nodes_left + 2))
 
 
-def check_levels(register: Ownership, **levels: int) -> None:
+def check_levels(ownership: Ownership, **levels: int) -> None:
     """Reject consistency levels that are invalid or exceed the number of replicas."""
-    owners = max(len(register.cur), len(register.next))
+    owners = max(len(ownership.cur), len(ownership.next))
     for name, requested in levels.items():
         if requested > owners:
             raise Rejected(

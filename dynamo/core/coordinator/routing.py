@@ -33,9 +33,9 @@ class Routing:
 
     def reject_if_stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         """Whether a request's epoch differs. If so, send its sender the local ownership record."""
-        register = self.table.registers[partition]
-        if register.ver == ver and register.phase == phase:
+        ownership = self.table.ownerships[partition]
+        if ownership.ver == ver and ownership.phase == phase:
             return False
         self._stats["stale_register"] += 1
-        self._outbox.append((sender, m.Refused(req, partition, *register.fields)))
+        self._outbox.append((sender, m.Refused(req, partition, *ownership.fields)))
         return True

@@ -188,12 +188,12 @@ class Scanning:
         Pages from different epochs must not be combined: a replica that has not heard of a move may
         lack writes that the others have acknowledged since (F1).
         """
-        register = self._table.registers[partition]
-        if self._me not in register.readers or not self._replica.identity.counts_toward_r(
+        ownership = self._table.ownerships[partition]
+        if self._me not in ownership.readers or not self._replica.identity.counts_toward_r(
             partition
         ):
             return 0
-        return (register.ver << 2 | register.phase) << 8 | len(register.readers)
+        return (ownership.ver << 2 | ownership.phase) << 8 | len(ownership.readers)
 
 
 def _storage_key(row: Row) -> bytes:

@@ -143,15 +143,15 @@ class Serving:
         epochs match.
         """
         partition = partition_of_storage_key(storage_key)
-        register, replica = self._table.registers[partition], self._replica
-        readers = register.readers
+        ownership, replica = self._table.ownerships[partition], self._replica
+        readers = ownership.readers
         if self._me not in readers or request.pr:
             return False
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):
             return False
         needed = resolve_level(request.r, self._config.r, len(readers))
-        part = (register.ver << 2 | register.phase) << 8 | needed
+        part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
         identical = 0
         if not request.flags & BRIEF:

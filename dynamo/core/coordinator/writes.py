@@ -125,11 +125,11 @@ class Writes:
         """Coordinate a PUT, forward it to a replica or reject it."""
         key = request.key
         storage_key = ring.storage_key(key, self._table.partitions)
-        register = self._table.registers[partition_of_storage_key(storage_key)]
-        if not register.ver:
+        ownership = self._table.ownerships[partition_of_storage_key(storage_key)]
+        if not ownership.ver:
             raise self._routing.unknown_ownership()
         checked = self._as_retry_if_late(request, deadline_ms)
-        op = self._create_operation(client, checked, deadline_ms, storage_key, register)
+        op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
         if (
             op.at_most_once
             and checked.attempt
@@ -151,7 +151,7 @@ class Writes:
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.mark_incomplete(op.partition)
             fallback = partial(self._coordinate_as_fallback, op)
-            self._forwarding.forward(client, checked, storage_key, deadline_ms, register, fallback)
+            self._forwarding.forward(client, checked, storage_key, deadline_ms, ownership, fallback)
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -191,7 +191,7 @@ class Writes:
         request: m.Put,
         deadline_ms: int,
         storage_key: bytes,
-        register: Ownership,
+        ownership: Ownership,
     ) -> PutOperation:
         key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
         payload = request.value
@@ -218,7 +218,7 @@ class Writes:
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
         op = PutOperation(
-            client, request.req, key, storage_key, register, (), deadline_ms, flags, len(payload)
+            client, request.req, key, storage_key, ownership, (), deadline_ms, flags, len(payload)
         )
         op.stage = self
         op.mode = mode
@@ -230,7 +230,7 @@ class Writes:
         except Malformed as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
         if w or pw:
-            check_levels(register, w=w, pw=pw)
+            check_levels(ownership, w=w, pw=pw)
         op.levels = (w, pw)
         op.target_replicas(self._routing, self._config.w)
         if flags & EXPLAIN:
@@ -286,7 +286,7 @@ class Writes:
         if is_retry or op.mode == AUTO:
             is_synced = self._is_synced_reader(op)
             if is_retry or not is_synced:
-                others = [name for name in op.register.readers if name != self._me]
+                others = [name for name in op.ownership.readers if name != self._me]
                 if self._start_id_lookup(op, self._detector.in_order(others), is_synced):
                     return
         self._store_and_replicate(op)
@@ -300,27 +300,27 @@ class Writes:
 
     def _is_synced_reader(self, op: PutOperation) -> bool:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
-        if op.register.next and self._me not in op.register.readers:
+        if op.ownership.next and self._me not in op.ownership.readers:
             return False
         return self._replica.identity.counts_toward_r(op.partition)
 
     def _start_id_lookup(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
-        enough = levels.id_lookup_size(self._config, len(op.register.readers))
+        enough = levels.id_lookup_size(self._config, len(op.ownership.readers))
         op.lookups_needed = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
         for name in nodes if op.lookups_needed else ():
             self._send_id_lookup(op, name)
         return op.lookups_needed > 0
 
     def _send_id_lookup(self, op: PutOperation, name: str) -> None:
-        register = op.register
+        ownership = op.ownership
         op.waiting[name] = ""
         if round_trip_ms := self._detector.round_trip_ms([name]):
             timeout_ms = self._config.replica_timeout_ms
             op.retry_at_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
         lookup = m.AskId(
-            op.req, left_ms, op.key, register.ver, register.phase, op.value[dvv.PUT_ID]
+            op.req, left_ms, op.key, ownership.ver, ownership.phase, op.value[dvv.PUT_ID]
         )
         self.replies.ahead.append((name, lookup))
 
@@ -359,7 +359,7 @@ class Writes:
 
         Nothing is replicated yet, because an acknowledgement now would count for a later object.
         """
-        if op.register is self._table.registers[op.partition]:
+        if op.ownership is self._table.ownerships[op.partition]:
             self._stats["asked_again"] += 1
             self._send_id_lookup(op, peer)
             return
@@ -369,7 +369,7 @@ class Writes:
         op.waiting.clear()
         op.target_replicas(self._routing, self._config.w)
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        others = [name for name in op.register.readers if name != self._me]
+        others = [name for name in op.ownership.readers if name != self._me]
         nodes = self._detector.in_order(others)
         if not op.is_owner:
             nodes += self._routing.fallbacks(op.partition)
@@ -383,7 +383,7 @@ class Writes:
 
     def _store_and_replicate(self, op: PutOperation) -> None:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
-        if op.register is not self._table.registers[op.partition]:
+        if op.ownership is not self._table.ownerships[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing, self._config.w)
             op.purged_actors = []
@@ -430,7 +430,7 @@ class Writes:
             return True
         if op.purged_actors is None:
             others = [name for name in op.owners if name != self._me]
-            is_stable = not op.register.next and self._is_synced_reader(op)
+            is_stable = not op.ownership.next and self._is_synced_reader(op)
             if not is_stable or not all(map(self._detector.usable, others)):
                 return True
             op.purged_actors = self._replica.unresumable(op.partition, clock, op.context)

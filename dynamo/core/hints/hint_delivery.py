@@ -220,7 +220,7 @@ class HintDelivery:
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
-        register = self._table.registers[partition_of_storage_key(storage_key)]
+        ownership = self._table.ownerships[partition_of_storage_key(storage_key)]
         self._in_flight[req] = Delivery(hint_target, storage_key, obj, now_ms + wait_ms)
         self._hints.unchanged.add((hint_target, storage_key))
         self._outbox.append(
@@ -230,8 +230,8 @@ class HintDelivery:
                     req,
                     wait_ms,
                     full_key_of(storage_key),
-                    register.ver,
-                    register.phase,
+                    ownership.ver,
+                    ownership.phase,
                     "",
                     0,
                     SYNCED_IF_KEPT,

@@ -59,7 +59,7 @@ class Task(NamedTuple):
     """An action on a partition, with its base ownership record and target replicas."""
 
     what: str
-    register: Ownership
+    ownership: Ownership
     wanted: tuple[str, ...]
 
 
@@ -173,7 +173,7 @@ class Driver:
         elif NO in move.refusals.values() and not self._is_copying(move):
             # The move has stalled, and a replica that promised a higher version can never confirm
             # or vote for this one (V6). The others may not form a quorum, so propose a new version.
-            self._propose(move, move.task.register.next)
+            self._propose(move, move.task.ownership.next)
         elif move.stage == AGREE:
             self._fail(move)
         else:
@@ -210,11 +210,11 @@ class Driver:
 
     # --- requests
 
-    def _electors(self, register: Ownership) -> list[str]:
-        return rules.electors(register.cur, self._cluster.forced)
+    def _electors(self, ownership: Ownership) -> list[str]:
+        return rules.electors(ownership.cur, self._cluster.forced)
 
-    def _fence(self, register: Ownership) -> int:
-        return rules.move_quorum(self._config, register.cur, self._cluster.forced)
+    def _fence(self, ownership: Ownership) -> int:
+        return rules.move_quorum(self._config, ownership.cur, self._cluster.forced)
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
         self._seq += 1
@@ -223,7 +223,7 @@ class Driver:
         move.due_ms = due_ms
         self.has_work = self._cluster.turn.awake = True
 
-    def _teach(self, name: str, partition: int, register: Ownership, req: int = 0) -> None:
+    def _teach(self, name: str, partition: int, ownership: Ownership, req: int = 0) -> None:
         """Send an ownership record, preceded by its goal.
 
         Otherwise a replica that does not know the goal yet would consider the move obsolete and
@@ -232,17 +232,17 @@ class Driver:
         if name == self._me:
             return
         goal = self._cluster.goals[partition]
-        if goal.ver and register.phase != SWITCHED:
+        if goal.ver and ownership.phase != SWITCHED:
             self._outbox.append((name, m.Goal(partition, goal.ver, goal.tie, list(goal.owners))))
-        self._outbox.append((name, m.Register(req, partition, *register.fields)))
+        self._outbox.append((name, m.Register(req, partition, *ownership.fields)))
 
     def on_goal(self, sender: str, message: m.Goal, sent_at_ms: int) -> None:
         """Learn a goal from the node driving the move, without waiting for gossip."""
         self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
-    def _ask_electors(self, move: Move, register: Ownership, question: m.Promise | m.Vote) -> None:
+    def _ask_electors(self, move: Move, ownership: Ownership, question: m.Promise | m.Vote) -> None:
         """Send a request to all voters. This node goes last, because it responds synchronously."""
-        names = self._electors(register)
+        names = self._electors(ownership)
         for name in names:
             if name != self._me:
                 self._outbox.append((name, question))
@@ -252,29 +252,29 @@ class Driver:
             else:
                 self.on_voted(self._me, self._elector.vote(question), self.now_ms)
 
-    def _create(self, move: Move, register: Ownership) -> None:
+    def _create(self, move: Move, ownership: Ownership) -> None:
         """Persist a newly decided ownership record and send it to the nodes involved."""
         partition = move.partition
         move.clear(0, self.now_ms)
         move.enter(OVER)
-        before = self._table.registers[partition]
-        if not self._cluster.adopt(partition, register):
+        before = self._table.ownerships[partition]
+        if not self._cluster.adopt(partition, ownership):
             return
         self._cluster.turn.sync = True
-        if register.phase in (COPYING, SWITCHED) and rules.gaining(register) == self._me:
+        if ownership.phase in (COPYING, SWITCHED) and rules.gaining(ownership) == self._me:
             return  # the confirm stage sends it later in this step
-        names = dict.fromkeys((*before.cur, *before.next, *register.cur, *register.next))
+        names = dict.fromkeys((*before.cur, *before.next, *ownership.cur, *ownership.next))
         goal = self._cluster.goals[partition]
-        if goal.ver and register.phase == DONE:  # also notify the next step's proposer
-            names.update(dict.fromkeys(rules.step(register.cur, goal.owners, self._cluster.gone)))
+        if goal.ver and ownership.phase == DONE:  # also notify the next step's proposer
+            names.update(dict.fromkeys(rules.step(ownership.cur, goal.owners, self._cluster.gone)))
         for name in names:
-            self._teach(name, partition, register)
+            self._teach(name, partition, ownership)
 
     # --- propose ------------------------------------------------------------------------------
 
     def _propose(self, move: Move, wanted: tuple[str, ...] | None = None) -> None:
         """Request promises. `wanted` overrides the task's target replicas."""
-        base = move.task.register
+        base = move.task.ownership
         coming = move.task.wanted if wanted is None else wanted
         seen = max(
             base.round, move.round, self._ballots.held(move.partition).promised >> ring.BALLOT_BITS
@@ -327,7 +327,7 @@ class Driver:
         move.round = max(move.round, min(ballot >> ring.BALLOT_BITS, move.round + JUMP_MAX))
         if code == BEHIND and name not in move.taught:
             move.taught[name] = None
-            self._teach(name, move.partition, move.task.register)
+            self._teach(name, move.partition, move.task.ownership)
             self._outbox.append((name, again))
         else:
             move.refusals[name] = code
@@ -356,10 +356,10 @@ class Driver:
     def _confirm(self, move: Move) -> None:
         """Send the ownership record to the replicas until a quorum has stored it."""
         self._begin(move, CONFIRM, self.now_ms + RESEND_MS)
-        register = move.task.register
+        ownership = move.task.ownership
         for name in self._table.writers(move.partition):
-            self._teach(name, move.partition, register, move.req)
-        if self._me in self._electors(register):
+            self._teach(name, move.partition, ownership, move.req)
+        if self._me in self._electors(ownership):
             self._confirmed(move, self._me, self._ballots.confirmed_under(move.partition))
         if move.stage == CONFIRM:
             self._confirmed(move, "", 0)
@@ -369,8 +369,8 @@ class Driver:
 
         The quorum can shrink without any response, when an operator forcibly removes a replica.
         """
-        register = move.task.register
-        barred = register.phase == COPYING and not 0 <= promised <= register.ver  # V6, V7
+        ownership = move.task.ownership
+        barred = ownership.phase == COPYING and not 0 <= promised <= ownership.ver  # V6, V7
         if name and barred:
             move.refusals[name] = UNSYNCED if promised < 0 else NO
             move.round = max(move.round, promised >> ring.BALLOT_BITS)
@@ -379,27 +379,27 @@ class Driver:
             move.confirmed[name] = None
             move.progress_ms = self.now_ms
         if move.stage == COPY:
-            self._exchange.allow(move.partition, "" if barred else name, self._need(register))
+            self._exchange.allow(move.partition, "" if barred else name, self._need(ownership))
             return
-        if len(move.confirmed) >= self._fence(register):
+        if len(move.confirmed) >= self._fence(ownership):
             self._known(move)
         elif NO in move.refusals.values():
             refused = sum(code == NO for code in move.refusals.values())
-            if len(self._electors(register)) - refused < self._fence(register):
-                self._propose(move, register.next)
+            if len(self._electors(ownership)) - refused < self._fence(ownership):
+                self._propose(move, ownership.next)
 
-    def _need(self, register: Ownership) -> int:
-        return rules.need(self._config, register.cur, self._cluster.forced, self._me)
+    def _need(self, ownership: Ownership) -> int:
+        return rules.need(self._config, ownership.cur, self._cluster.forced, self._me)
 
     def _known(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""
-        register = move.task.register
-        if register.phase == SWITCHED:
+        ownership = move.task.ownership
+        if ownership.phase == SWITCHED:
             self.stats["moves_done"] += 1
-            self._create(move, ring.advanced(register))
+            self._create(move, ring.advanced(ownership))
             return
         synced = self._replica.identity.synced(move.partition)
-        if rules.gaining(register) == self._me:
+        if rules.gaining(ownership) == self._me:
             if synced:  # the transfer completed before a restart
                 self._agree(move)
                 return
@@ -407,32 +407,32 @@ class Driver:
             self._fail(move)
             return
         move.enter(COPY)
-        self._exchange.allow(move.partition, "", self._need(register))
+        self._exchange.allow(move.partition, "", self._need(ownership))
         for name in move.confirmed:
             if name != self._me:
-                self._exchange.allow(move.partition, name, self._need(register))
+                self._exchange.allow(move.partition, name, self._need(ownership))
 
     def _agree(self, move: Move) -> None:
         """Sync the completed transfer to disk and ask the replicas to vote for the switch."""
-        register = move.task.register
+        ownership = move.task.ownership
         self._cluster.turn.sync = True
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
-        move.attempt = Attempt(register, register)
+        move.attempt = Attempt(ownership, ownership)
         move.attempt.voting, move.attempt.kill = True, 0
-        question = m.Vote(move.req, move.partition, register.ver, register.ver, 0)
-        self._ask_electors(move, register, question)
+        question = m.Vote(move.req, move.partition, ownership.ver, ownership.ver, 0)
+        self._ask_electors(move, ownership, question)
         self._count(move)
 
     def _count(self, move: Move) -> None:
         """Count the votes for this node's version, and switch if there is a quorum."""
-        attempt, register = move.attempt, move.task.register
+        attempt, ownership = move.attempt, move.task.ownership
         if attempt is None or self.active.get(move.partition) is not move or move.stage != AGREE:
             return
-        if attempt.enough(self._fence(register)):
+        if attempt.enough(self._fence(ownership)):
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
-            if rules.gaining(register) == self._me and not self._replica.identity.synced(
+            if rules.gaining(ownership) == self._me and not self._replica.identity.synced(
                 move.partition
             ):
                 self._fail(move)  # corrupt rows were found in the meantime
@@ -441,8 +441,8 @@ class Driver:
             self._create(move, attempt.result())
             return
         barred = sum(code == NO for code in move.refusals.values())
-        if len(self._electors(register)) - barred < self._fence(register):
-            self._propose(move, register.next)
+        if len(self._electors(ownership)) - barred < self._fence(ownership):
+            self._propose(move, ownership.next)
 
     def on_voted(self, sender: str, message: m.Voted, sent_at_ms: int) -> None:
         move = self.active.get(message.arc)
@@ -475,17 +475,17 @@ class Driver:
         move.due_ms = self.now_ms + round(move.gap_ms * (0.5 + self._rng.random()))
         for name in self._table.writers(move.partition):
             if name not in move.confirmed:
-                self._teach(name, move.partition, move.task.register, move.req)
+                self._teach(name, move.partition, move.task.ownership, move.req)
 
     def on_registered(self, sender: str, message: m.Registered, sent_at_ms: int) -> None:
-        register = rules.told(self._cluster, message)
+        ownership = rules.told(self._cluster, message)
         req, partition = message.req, message.arc
-        self._cluster.adopt(partition, register)
+        self._cluster.adopt(partition, ownership)
         move = self.active.get(partition)
         if move is None or move.req != req or move.stage not in ("confirm", "copy"):
             return
         move.heard[sender] = None
-        mine = move.task.register
-        counts = register.epoch == mine.epoch and sender in self._electors(mine)
+        mine = move.task.ownership
+        counts = ownership.epoch == mine.epoch and sender in self._electors(mine)
         if counts and sender not in move.confirmed:
             self._confirmed(move, sender, message.promised)

@@ -79,35 +79,37 @@ class Moves:
 
     def _task(self, partition: int) -> Task | None:
         """Return this node's current task for a partition, if any."""
-        register, goal = self._table.registers[partition], self._cluster.goals[partition]
-        if not register.ver or not self._cluster.belongs(self._me) or not self._cluster.confirmed:
+        ownership, goal = self._table.ownerships[partition], self._cluster.goals[partition]
+        if not ownership.ver or not self._cluster.belongs(self._me) or not self._cluster.confirmed:
             return None
-        if register.phase == SWITCHED:
-            return Task("switch", register, ()) if self._finishes(partition, register) else None
+        if ownership.phase == SWITCHED:
+            return Task("switch", ownership, ()) if self._finishes(partition, ownership) else None
         wanted: tuple[str, ...] = ()
         if goal.ver:
-            wanted = rules.step(register.cur, goal.owners, self._cluster.gone)
-        if register.phase == COPYING and (not goal.ver or sorted(wanted) == sorted(register.next)):
-            mine = (rules.gaining(register) or self._leader(register.next)) == self._me
-            return Task("copy", register, ()) if mine else None
-        if not wanted and register.phase != COPYING:
-            if not goal.ver or goal.owners[0] == register.cur[0]:
+            wanted = rules.step(ownership.cur, goal.owners, self._cluster.gone)
+        if ownership.phase == COPYING and (
+            not goal.ver or sorted(wanted) == sorted(ownership.next)
+        ):
+            mine = (rules.gaining(ownership) or self._leader(ownership.next)) == self._me
+            return Task("copy", ownership, ()) if mine else None
+        if not wanted and ownership.phase != COPYING:
+            if not goal.ver or goal.owners[0] == ownership.cur[0]:
                 return None
             wanted = goal.owners
-        gainer = next((name for name in wanted if name not in register.cur), "")
-        if (gainer or self._leader(register.cur)) != self._me:
+        gainer = next((name for name in wanted if name not in ownership.cur), "")
+        if (gainer or self._leader(ownership.cur)) != self._me:
             return None
-        return Task("propose", register, wanted)
+        return Task("propose", ownership, wanted)
 
-    def _finishes(self, partition: int, register: Ownership) -> bool:
+    def _finishes(self, partition: int, ownership: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
-        driver = rules.gaining(register) or self._leader(register.next)
-        if driver == self._me or self._me not in register.next:
+        driver = rules.gaining(ownership) or self._leader(ownership.next)
+        if driver == self._me or self._me not in ownership.next:
             return driver == self._me
-        known, since_ms = self._watched.get(partition, (register, self.now_ms))
-        if known.epoch != register.epoch or self.now_ms - since_ms < self._config.suspicion_ms:
+        known, since_ms = self._watched.get(partition, (ownership, self.now_ms))
+        if known.epoch != ownership.epoch or self.now_ms - since_ms < self._config.suspicion_ms:
             return False
-        others = tuple(name for name in register.next if name != driver)
+        others = tuple(name for name in ownership.next if name != driver)
         return self._leader(others) == self._me
 
     def _review(self, partition: int) -> None:
@@ -125,11 +127,11 @@ class Moves:
         self.driver.queue(partition, task, move)
 
     def _watch(self, partition: int) -> None:
-        register = self._table.registers[partition]
+        ownership = self._table.ownerships[partition]
         if arrived(self._cluster, partition) or self._me not in self._table.writers(partition):
             self._watched.pop(partition, None)
-        elif self._watched.get(partition, ((),))[0] != register:
-            self._watched[partition] = (register, self.now_ms)
+        elif self._watched.get(partition, ((),))[0] != ownership:
+            self._watched[partition] = (ownership, self.now_ms)
 
     # --- scheduling
 
@@ -232,16 +234,16 @@ class Moves:
         return self._exchange.copies.per_second(self.now_ms)
 
     def _line(self, move: Move, others: int) -> reports.Transfer:
-        register = move.task.register
-        wanted = move.task.wanted if move.task.what == "propose" else register.next
+        ownership = move.task.ownership
+        wanted = move.task.wanted if move.task.what == "propose" else ownership.next
         copy = self._exchange.copies.of.get(move.partition)
-        gainer = next((name for name in wanted if name not in register.cur), "")
+        gainer = next((name for name in wanted if name not in ownership.cur), "")
         return {
             "what": move.task.what,
             "arc": move.partition,
-            "from": [name for name in register.cur if name not in wanted],
+            "from": [name for name in ownership.cur if name not in wanted],
             "to": gainer,
-            "phase": register.phase,
+            "phase": ownership.phase,
             "rows": copy.rows if copy is not None else move.rows,
             "bytes": copy.bytes if copy is not None else move.bytes,
             "since_ms": self.now_ms - move.began_ms,
@@ -268,9 +270,9 @@ class Moves:
             return f"queued behind {others} {'partition' if others == 1 else 'partitions'}"
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
-        register = move.task.register
-        names = rules.electors(register.cur, self._cluster.forced)
-        count = rules.move_quorum(self._config, register.cur, self._cluster.forced)
+        ownership = move.task.ownership
+        names = rules.electors(ownership.cur, self._cluster.forced)
+        count = rules.move_quorum(self._config, ownership.cur, self._cluster.forced)
         silent = [name for name in names if name != self._me and name not in move.heard]
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]
         promised = [name for name in names if move.refusals.get(name) == NO]

@@ -109,14 +109,14 @@ class _Walk:
 class _Orphan:
     """A partition to hand over, with its ownership record and its Merkle root at the start."""
 
-    __slots__ = ("partition", "register", "root", "since_ms", "walks", "why")
+    __slots__ = ("ownership", "partition", "root", "since_ms", "walks", "why")
 
-    def __init__(self, partition: int, register: Ownership, root: int, now_ms: int) -> None:
+    def __init__(self, partition: int, ownership: Ownership, root: int, now_ms: int) -> None:
         self.partition = partition
-        self.register = register
+        self.ownership = ownership
         self.root = root
         self.since_ms = now_ms
-        self.walks = {name: _Walk(partition) for name in register.cur}
+        self.walks = {name: _Walk(partition) for name in ownership.cur}
         self.why = ""
 
 
@@ -182,12 +182,12 @@ class RowHandover:
             if partition in self._trees.unknown
         }
         for partition, root in self._trees.roots().items():
-            register = cluster.table.registers[partition]
-            if cluster.name in cluster.table.writers(partition) or not register.cur:
+            ownership = cluster.table.ownerships[partition]
+            if cluster.name in cluster.table.writers(partition) or not ownership.cur:
                 continue
             known = self._partitions.get(partition)
-            if known is None or known.register != register:
-                known = _Orphan(partition, register, root, now_ms)
+            if known is None or known.ownership != ownership:
+                known = _Orphan(partition, ownership, root, now_ms)
             found[partition] = known
         self._partitions = found
         for req in [
@@ -224,8 +224,8 @@ class RowHandover:
             return False
         if self._trees.root(partition) != orphan.root:  # O2
             self._begin_anew(orphan)
-        register = orphan.register
-        if register.next:
+        ownership = orphan.ownership
+        if ownership.next:
             orphan.why = "the partition is being moved"
             return False
         orphan.why = "" if may_send else "queued behind other partitions"
@@ -316,7 +316,7 @@ class RowHandover:
         self._free_ms = max(self._free_ms, now_ms) + size * 1_000 // rate
         self._sent[walk.req] = (orphan.partition, name)
         self.stats["offers"] += 1
-        ver, phase = orphan.register.epoch
+        ver, phase = orphan.ownership.epoch
         evidence = (self._marks.took_part(orphan.partition), walk.store, dead)
         offer = m.Offer(walk.req, wait_ms, orphan.partition, ver, phase, page, objs, *evidence)
         self._outbox.append((name, offer))
@@ -407,9 +407,9 @@ class RowHandover:
             self.stats["offers_refused"] += 1
             self._outbox.append((sender, m.DeletedAre(req, partition, 0, latest, [])))
             return
-        register = table.registers[partition]
-        if (message.ver, message.phase) != register.epoch:
-            self._outbox.append((sender, m.Refused(req, partition, *register.fields)))
+        ownership = table.ownerships[partition]
+        if (message.ver, message.phase) != ownership.epoch:
+            self._outbox.append((sender, m.Refused(req, partition, *ownership.fields)))
             return
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
@@ -464,7 +464,7 @@ class RowHandover:
                     "arc": orphan.partition,
                     "from": [self._cluster.name],
                     "to": name if walk.bytes else "",
-                    "phase": orphan.register.phase,
+                    "phase": orphan.ownership.phase,
                     "rows": walk.rows,
                     "bytes": sum(it.bytes for it in orphan.walks.values()),
                     "since_ms": self._now_ms - orphan.since_ms,

@@ -69,7 +69,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import JUMP_MAX, read_register
+from dynamo.core.cluster.items import JUMP_MAX, parse_ownership
 from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Ownership
 from dynamo.core.quorum.levels import move_quorum_size, sync_quorum_size
 from dynamo.core.rows.replica import Replica
@@ -127,9 +127,9 @@ def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]
     return tuple(after)
 
 
-def gaining(register: Ownership) -> str:
+def gaining(ownership: Ownership) -> str:
     """The node being added to the replica set, or ""."""
-    return next((name for name in register.next if name not in register.cur), "")
+    return next((name for name in ownership.next if name not in ownership.cur), "")
 
 
 # --- acceptor rules
@@ -148,23 +148,23 @@ NOTHING = Held()
 
 
 def on_promise(
-    held: Held, register: Ownership, ballot: int, ver: int, phase: int
+    held: Held, ownership: Ownership, ballot: int, ver: int, phase: int
 ) -> tuple[int, Held]:
     """The response to PROMISE and the new acceptor state."""
-    if register.epoch != (ver, phase):
-        return (BEHIND if register.epoch < (ver, phase) else AHEAD), held
-    if phase == SWITCHED or ballot <= max(held.promised, register.ver):
+    if ownership.epoch != (ver, phase):
+        return (BEHIND if ownership.epoch < (ver, phase) else AHEAD), held
+    if phase == SWITCHED or ballot <= max(held.promised, ownership.ver):
         return NO, held
     return YES, held._replace(promised=ballot)
 
 
-def on_vote(held: Held, register: Ownership, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
+def on_vote(held: Held, ownership: Ownership, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
     """The response to VOTE and the new acceptor state."""
-    if register.ver != ver:
-        return (BEHIND if register.ver < ver else AHEAD), held
-    if register.phase != COPYING:
+    if ownership.ver != ver:
+        return (BEHIND if ownership.ver < ver else AHEAD), held
+    if ownership.phase != COPYING:
         # The version has already switched, so a vote to switch changes nothing.
-        return (AHEAD if kill or register.phase == STABLE else YES), held
+        return (AHEAD if kill or ownership.phase == STABLE else YES), held
     other = (held.about, held.ballot) == (ver, ballot) and held.kill != kill
     if ballot < held.promised or other:
         return NO, held
@@ -269,7 +269,7 @@ class Ballots:
 
     def abstains(self, partition: int) -> bool:
         """Return whether this node must currently abstain for the partition (V7)."""
-        if self._me not in self._cluster.table.registers[
+        if self._me not in self._cluster.table.ownerships[
             partition
         ].cur or not self._replica.identity.counts_toward_r(partition):
             return True
@@ -282,29 +282,29 @@ class Ballots:
 
         A vote to abort is reported as version 0.
         """
-        register = self._cluster.table.registers[partition]
-        self._check(register, ballot)
+        ownership = self._cluster.table.ownerships[partition]
+        self._check(ownership, ballot)
         before = self.held(partition)
-        code, held = on_promise(before, register, ballot, ver, phase)
+        code, held = on_promise(before, ownership, ballot, ver, phase)
         if code in (YES, NO) and self.abstains(partition):
             return UNSYNCED, 0, 0, 0
         self._hold(partition, held)
         voted = held.ballot if held.about == ver else 0
-        return code, max(held.promised, register.ver), 0 if held.kill else held.about, voted
+        return code, max(held.promised, ownership.ver), 0 if held.kill else held.about, voted
 
     def vote(self, partition: int, ver: int, ballot: int, kill: int) -> tuple[int, int]:
         """Handle VOTE. Return the status and the highest promised ballot."""
-        register = self._cluster.table.registers[partition]
-        self._check(register, ballot)
-        code, held = on_vote(self.held(partition), register, ver, ballot, kill)
-        if code in (YES, NO) and self.abstains(partition) and register.phase == COPYING:
+        ownership = self._cluster.table.ownerships[partition]
+        self._check(ownership, ballot)
+        code, held = on_vote(self.held(partition), ownership, ver, ballot, kill)
+        if code in (YES, NO) and self.abstains(partition) and ownership.phase == COPYING:
             return UNSYNCED, 0
         self._hold(partition, held)
-        return code, max(held.promised, register.ver)
+        return code, max(held.promised, ownership.ver)
 
     @staticmethod
-    def _check(register: Ownership, ballot: int) -> None:
-        if not 0 < ballot >> ring.BALLOT_BITS <= register.round + JUMP_MAX:
+    def _check(ownership: Ownership, ballot: int) -> None:
+        if not 0 < ballot >> ring.BALLOT_BITS <= ownership.round + JUMP_MAX:
             raise Malformed("the ballot is too far ahead")
 
 
@@ -321,11 +321,11 @@ class Acceptor:
 
     def on_register(self, sender: str, message: m.Register, sent_at_ms: int) -> None:
         """Adopt an ownership record and report the current one once it is on disk."""
-        register = told(self._cluster, message)
+        ownership = told(self._cluster, message)
         partition = message.arc
-        self._cluster.adopt(partition, register)
+        self._cluster.adopt(partition, ownership)
         if message.req:
-            held = self._cluster.table.registers[partition].fields
+            held = self._cluster.table.ownerships[partition].fields
             promised = self.ballots.confirmed_under(partition)
             self._outbox.append((sender, m.Registered(message.req, partition, *held, promised)))
             self._cluster.turn.sync = True
@@ -338,7 +338,7 @@ class Acceptor:
 
     def _reply(self, sender: str, answer: m.Promised | m.Voted) -> None:
         if answer.code == AHEAD:
-            held = self._cluster.table.registers[answer.arc].fields
+            held = self._cluster.table.ownerships[answer.arc].fields
             self._outbox.append((sender, m.Register(0, answer.arc, *held)))
         self._outbox.append((sender, answer))
 
@@ -365,9 +365,9 @@ def told(cluster: ClusterState, message: m.WithRegister) -> Ownership:
     """The ownership record in a message."""
     partition = _checked_partition(cluster, message.arc)
     try:
-        register = read_register(message.register)
+        ownership = parse_ownership(message.ownership_fields)
     except (TypeError, ValueError):
         raise Malformed("invalid ownership record") from None
-    if register.round > cluster.table.registers[partition].round + JUMP_MAX:
+    if ownership.round > cluster.table.ownerships[partition].round + JUMP_MAX:
         raise Malformed("the ownership record's round is too far ahead")
-    return register
+    return ownership

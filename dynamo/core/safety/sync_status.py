@@ -107,17 +107,17 @@ class SyncStatus:
             self._replica.identity.set_synced(partition, True)
             self.stats["arcs_synced"] += 1
 
-    def follow(self, partition: int, before: Ownership, register: Ownership) -> None:
+    def follow(self, partition: int, before: Ownership, ownership: Ownership) -> None:
         """Update a partition's sync status after an ownership change."""
         synced = self._replica.identity.synced(partition)
-        if self._me in register.readers:
+        if self._me in ownership.readers:
             if partition in self.open:
                 self._judge(partition)
             elif not synced:
                 self.doubt(partition)
             return
         # After a switch, the outgoing replica stays synced for the others until the move ends.
-        gains = self._me in register.next and register.ver != before.ver
+        gains = self._me in ownership.next and ownership.ver != before.ver
         if synced and (gains or self._me not in self._table.writers(partition)):
             self._replica.identity.set_synced(partition, False)
         self.open.pop(partition, None)
@@ -159,7 +159,7 @@ class SyncStatus:
 
     def ballot(self, partition: int) -> list[int]:
         """This node's epoch and Paxos state, for an unsynced replica."""
-        return [partition, *self._table.registers[partition].epoch, *self._ballots.held(partition)]
+        return [partition, *self._table.ownerships[partition].epoch, *self._ballots.held(partition)]
 
     def learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Merge a peer's promises for unsynced partitions.
@@ -174,7 +174,7 @@ class SyncStatus:
             partition, ver, phase, *held = row
             if partition not in self.open:
                 continue
-            if self._table.registers[partition].epoch == (ver, phase):
+            if self._table.ownerships[partition].epoch == (ver, phase):
                 self._ballots.learn(partition, Held(*held))
                 self._taught[partition][sender] = None
             else:

@@ -114,8 +114,8 @@ class _Sweep:
         self.partition_ids = partition_ids
         # The partitions, epochs and marks in SWEEP's wire format.
         self.asked = [
-            [partition, *register.epoch, mark]
-            for partition, (register, _, mark) in partition_ids.items()
+            [partition, *ownership.epoch, mark]
+            for partition, (ownership, _, mark) in partition_ids.items()
         ]
         self.waiting = dict.fromkeys(waiting)
         self.kept: dict[int, tuple[str, int]] = {}  # partition -> (blocking node, reason)
@@ -243,11 +243,11 @@ class TombstoneGC:
 
     def _led(self, number: int) -> dict[int, Proof]:
         """Return the partitions that this node leads and that have deleted or expired rows."""
-        registers, wall_ms = self._cluster.table.registers, self._turn.wall_ms
+        ownerships, wall_ms = self._cluster.table.ownerships, self._turn.wall_ms
         found = {}
         for partition, known in self._expiry_index.partitions.items():
             if known.ends_wall_ms <= wall_ms and self._leads(partition):
-                found[partition] = registers[partition], number, self._marks.asked(partition) + 1
+                found[partition] = ownerships[partition], number, self._marks.asked(partition) + 1
                 if len(found) >= SWEEP_PARTITIONS_MAX:
                     break
         return found
@@ -268,11 +268,11 @@ class TombstoneGC:
                     self._outbox.append((name, question))
 
     def _conclude(self, sweep: _Sweep, now_ms: int) -> None:
-        registers = self._cluster.table.registers
+        ownerships = self._cluster.table.ownerships
         clean = {
             partition: proof
             for partition, proof in sweep.partition_ids.items()
-            if partition not in sweep.kept and proof[0] is registers[partition]
+            if partition not in sweep.kept and proof[0] is ownerships[partition]
         }
         self._proven = {
             partition: self._clean[partition]
@@ -336,12 +336,12 @@ class TombstoneGC:
         return kept
 
     def _why_kept(self, partition: int, ver: int, phase: int, busy: bool) -> int:
-        register = self._cluster.table.registers[partition]
-        if register.epoch != (ver, phase) or register.next:
+        ownership = self._cluster.table.ownerships[partition]
+        if ownership.epoch != (ver, phase) or ownership.next:
             return MOVING
         if self._hints.has_pending(partition):
             return HINTED
-        if self._cluster.name in register.cur:
+        if self._cluster.name in ownership.cur:
             return 0 if self._replica.identity.counts_toward_r(partition) else UNSYNCED
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
@@ -354,9 +354,9 @@ class TombstoneGC:
         if not self._ready:
             return
         partition, proof = next(iter(self._ready.items()))
-        register, number, _ = proof
+        ownership, number, _ = proof
         known = self._expiry_index.partitions.get(partition)
-        if known is None or not self._stands(partition, *register.epoch):
+        if known is None or not self._stands(partition, *ownership.epoch):
             self._leave(partition)
             return
         low, end = ring.partition_range(partition)
@@ -372,7 +372,7 @@ class TombstoneGC:
         rows = self._still(self._cluster.name, number, held)
         if rows:
             self._seq += 1
-            others = [name for name in register.cur if name != self._cluster.name]
+            others = [name for name in ownership.cur if name != self._cluster.name]
             self._page = _Page(self._seq, partition, proof, rows, others)
             self._go_on(self._page, now_ms)
         if len(lines) < self._config.exchange_rows:
@@ -387,15 +387,15 @@ class TombstoneGC:
 
     def _go_on(self, page: _Page, now_ms: int) -> None:
         """Resend a page's request when due, or advance the page once all replicas respond."""
-        register, sweep, mark = page.proof
+        ownership, sweep, mark = page.proof
         if not page.waiting and not page.erase and page.rows:
-            if not self._stands(page.partition, *register.epoch):
+            if not self._stands(page.partition, *ownership.epoch):
                 self._page = None
                 return
             page.erase = True
             page.tries = 0
             page.due_ms = 0
-            page.waiting = dict.fromkeys(x for x in register.cur if x != self._cluster.name)
+            page.waiting = dict.fromkeys(x for x in ownership.cur if x != self._cluster.name)
             # Purge only unchanged rows. A key deleted again in the meantime has a new tombstone,
             # which no replica has confirmed.
             self._erase(
@@ -409,7 +409,9 @@ class TombstoneGC:
             page.tries += 1
             rows = [[storage_key, check] for storage_key, check in page.rows.items()]
             mark *= page.erase
-            question = m.Bury(page.req, wait_ms, page.partition, *register.epoch, sweep, mark, rows)
+            question = m.Bury(
+                page.req, wait_ms, page.partition, *ownership.epoch, sweep, mark, rows
+            )
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_buried(self, sender: str, message: m.Buried, sent_at_ms: int) -> None:
@@ -452,11 +454,11 @@ class TombstoneGC:
 
     def _stands(self, partition: int, ver: int, phase: int) -> bool:
         """Return whether this node is a synced replica at this epoch and all members are up."""
-        register = self._cluster.table.registers[partition]
+        ownership = self._cluster.table.ownerships[partition]
         return (
-            register.epoch == (ver, phase)
-            and not register.next
-            and self._cluster.name in register.cur
+            ownership.epoch == (ver, phase)
+            and not ownership.next
+            and self._cluster.name in ownership.cur
             and self._replica.identity.counts_toward_r(partition)
             and not self._hints.has_pending(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
@@ -522,7 +524,7 @@ class TombstoneGC:
     def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""
         gone = self._cluster.gone
-        owners = self._cluster.table.registers[partition].cur
+        owners = self._cluster.table.ownerships[partition].cur
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 
     def _kept_by(self) -> dict[str, str]:

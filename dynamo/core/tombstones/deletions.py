@@ -134,8 +134,8 @@ class Deletions:
         """Return a bit mask of the partitions that this node owns and has synced."""
         me, synced = self._cluster.name, self._replica.identity.synced
         bits = bytearray(len(self._replica.identity.synced_partitions))
-        for partition, register in enumerate(self._cluster.table.registers):
-            if me in register.cur and synced(partition):
+        for partition, ownership in enumerate(self._cluster.table.ownerships):
+            if me in ownership.cur and synced(partition):
                 bits[partition >> 3] |= 1 << (partition & 7)
         return int.from_bytes(bits, "little")
 
@@ -212,11 +212,11 @@ class Deletions:
         self._kept[sender] = message.kept, self._turn.now_ms
         if not message.keys:
             return
-        register = table.registers[partition]
-        if (message.ver, message.phase) != register.epoch:
-            refusal = m.Refused(message.req, partition, *register.fields)
+        ownership = table.ownerships[partition]
+        if (message.ver, message.phase) != ownership.epoch:
+            refusal = m.Refused(message.req, partition, *ownership.fields)
             self._outbox.append((sender, refusal))
-        elif cluster.name in register.cur:
+        elif cluster.name in ownership.cur:
             watch = self._watches.get(sender)
             # A lower mark means that the sender's disk is outdated and also missed collections from
             # before its removal.

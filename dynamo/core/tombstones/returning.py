@@ -69,21 +69,21 @@ class _Page:
         "keys",
         "knows",
         "mark",
+        "ownership",
         "partition",
-        "register",
         "req",
         "waiting",
     )
 
     def __init__(
-        self, req: int, partition: int, mark: int, register: Ownership, keys: dict[bytes, None]
+        self, req: int, partition: int, mark: int, ownership: Ownership, keys: dict[bytes, None]
     ) -> None:
         self.req = req
         self.partition = partition
         self.mark = mark
-        self.register = register
+        self.ownership = ownership
         self.keys = keys
-        self.waiting = dict.fromkeys(register.cur)
+        self.waiting = dict.fromkeys(ownership.cur)
         self.due_ms = 0
         self.knows = False  # some replica has the full history since the removal
         self.found: dict[bytes, _Told] = {}
@@ -156,7 +156,7 @@ class Returning:
 
     def _question(self, req: int, partition: int, keys: list[bytes]) -> Message:
         wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
-        ver, phase = self._cluster.table.registers[partition].epoch
+        ver, phase = self._cluster.table.ownerships[partition].epoch
         mark, kept = self._marks.took_part(partition), self._aside.kept
         return m.AskDeleted(req, wait_ms, partition, ver, phase, mark, kept, keys)
 
@@ -164,16 +164,16 @@ class Returning:
 
     def _stands(self, page: _Page) -> bool:
         """Return whether the page's ownership record and collection mark are still current."""
-        register = self._cluster.table.registers[page.partition]
-        return register is page.register and self._marks.missed.get(page.partition) == page.mark
+        ownership = self._cluster.table.ownerships[page.partition]
+        return ownership is page.ownership and self._marks.missed.get(page.partition) == page.mark
 
     def _may_ask(self, partition: int) -> bool:
-        register = self._cluster.table.registers[partition]
+        ownership = self._cluster.table.ownerships[partition]
         return (
-            bool(register.cur)
-            and not register.next
+            bool(ownership.cur)
+            and not ownership.next
             and not self._hints.has_pending(partition)  # hints are converted to rows first
-            and all(self._detector.state(name) == UP for name in register.cur)
+            and all(self._detector.state(name) == UP for name in ownership.cur)
         )
 
     def _next_page(self) -> _Page | None:
@@ -201,8 +201,8 @@ class Returning:
                 }
                 if keys:
                     self._seq += 1
-                    register = self._cluster.table.registers[partition]
-                    return _Page(self._seq, partition, missed[partition], register, keys)
+                    ownership = self._cluster.table.ownerships[partition]
+                    return _Page(self._seq, partition, missed[partition], ownership, keys)
             if left <= 0:
                 break
         return None

@@ -249,13 +249,13 @@ class Changes:
         Nodes that are lost but not yet removed do not count as remaining replicas.
         """
         census, config, hosts = self._world.census, self._world.config, self._world.hosts
-        for register in census.table.registers:
+        for ownership in census.table.ownerships:
             left = [
                 owner
-                for owner in register.cur
+                for owner in ownership.cur
                 if census.status(owner) != REMOVED and not hosts[owner].forsaken
             ]
-            if name in register.cur and len(left) < movers(config, register.cur, census.forced):
+            if name in ownership.cur and len(left) < movers(config, ownership.cur, census.forced):
                 return True
         return False
 

@@ -94,10 +94,10 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
         page.waiting = here(self, page.waiting)
         go_on(self, page, now_ms)
 
-    def _stands(self: TombstoneGC, *register: int) -> bool:
+    def _stands(self: TombstoneGC, *epoch: int) -> bool:
         state, self._detector = self._detector, _Sunny()  # type: ignore[assignment]
         try:
-            return stands(self, *register)
+            return stands(self, *epoch)
         finally:
             self._detector = state
 

@@ -38,11 +38,11 @@ def register_adopted_and_not_written_down(patcher: Patcher) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
-    def adopt(self: ClusterState, partition: int, register: Ownership) -> bool:
+    def adopt(self: ClusterState, partition: int, ownership: Ownership) -> bool:
         put = ClusterState._set
         try:
             ClusterState._set = lambda s, key, item: put(s, key, item, stored=True)  # type: ignore
-            return real(self, partition, register)
+            return real(self, partition, ownership)
         finally:
             ClusterState._set = put  # type: ignore
 

@@ -58,8 +58,8 @@ def no_joint_quorum(patcher: Patcher) -> None:
     def aim(self: PutOperation, routing: Routing, default_w: int) -> None:
         real(self, routing, default_w)
         lists = self.quorum.replica_sets
-        self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
-        self.owners = self.register.readers
+        self.quorum = WriteQuorum(each for each in lists if each[0] == self.ownership.readers)
+        self.owners = self.ownership.readers
 
     patcher.set(PutOperation, "target_replicas", aim)
 
@@ -86,7 +86,7 @@ def phase_2_without_votes(patcher: Patcher) -> None:
     def agree(self: Driver, move: Move) -> None:
         self._cluster.turn.sync = True
         move.enter(AGREE)
-        self._create(move, ring.advanced(move.task.register))
+        self._create(move, ring.advanced(move.task.ownership))
 
     patcher.set(Driver, "_agree", agree)
 
@@ -116,9 +116,9 @@ def promise_not_kept(patcher: Patcher) -> None:
     real = paxos.on_vote
 
     def on_vote(
-        held: Held, register: Ownership, ver: int, ballot: int, kill: int
+        held: Held, ownership: Ownership, ver: int, ballot: int, kill: int
     ) -> tuple[int, Held]:
-        return real(held._replace(promised=0), register, ver, ballot, kill)
+        return real(held._replace(promised=0), ownership, ver, ballot, kill)
 
     patcher.set(paxos, "on_vote", on_vote)
 
@@ -134,8 +134,8 @@ def phase_2_left_to_its_driver(patcher: Patcher) -> None:
     """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
-    def finishes(self: Moves, partition: int, register: Ownership) -> bool:
-        return real(self, partition, register) and paxos.gaining(register) in ("", self._me)
+    def finishes(self: Moves, partition: int, ownership: Ownership) -> bool:
+        return real(self, partition, ownership) and paxos.gaining(ownership) in ("", self._me)
 
     patcher.set(Moves, "_finishes", finishes)
 
@@ -149,7 +149,7 @@ def target_derived_again(patcher: Patcher) -> None:
         cluster, stored = self._cluster, self._cluster.goals
         if not any(goal.ver for goal in stored):
             return real(self, partition)
-        now = [register.cur for register in self._table.registers]
+        now = [ownership.cur for ownership in self._table.ownerships]
         found = planner.plan(now, cluster.planned(), self._config.n)
         cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
         try:
@@ -190,9 +190,9 @@ def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
-    def judge(self: SyncStatus, partition: int, before: Ownership, register: Ownership) -> None:
-        real(self, partition, before, register)
-        if paxos.gaining(register) == self._me:
+    def judge(self: SyncStatus, partition: int, before: Ownership, ownership: Ownership) -> None:
+        real(self, partition, before, ownership)
+        if paxos.gaining(ownership) == self._me:
             self._replica.identity.set_synced(partition, True)
 
     patcher.set(SyncStatus, "follow", judge)

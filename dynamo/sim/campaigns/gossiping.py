@@ -177,7 +177,7 @@ class GossipCluster:
     def move(self, partition: int, rng: random.Random, knowing: int) -> None:
         """Advance a partition's move by one phase, and notify some nodes."""
         names = rng.sample(sorted(self.talkers), knowing)
-        held = max(self.talkers[name].cluster.table.registers[partition] for name in names)
+        held = max(self.talkers[name].cluster.table.ownerships[partition] for name in names)
         if held.phase in (COPYING, SWITCHED):
             after = advanced(held)
         else:

@@ -56,12 +56,12 @@ class Acks:
         w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
         durable = bool(flags & m.DURABLE)
         storage_key = ring.storage_key(key, world.config.partitions)
-        register = world.table.registers[partition_of_storage_key(storage_key)]
-        owners = register.readers
+        ownership = world.table.ownerships[partition_of_storage_key(storage_key)]
+        owners = ownership.readers
         names = list(owners)
         # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
         # from one phase before or after the one that the coordinator knows.
-        if flags & m.SLOPPY or register.ver != FIRST_VER:
+        if flags & m.SLOPPY or ownership.ver != FIRST_VER:
             names += [name for name in world.hosts if name not in owners]
         disks: list[str] = []
         for name in names:

@@ -67,18 +67,18 @@ class Registers(Checker):
                 self._switched(host, int(key[2:]), new.ver, old.cur, new.cur)
             self._judge_register(host, int(key[2:]), new)
 
-    def _judge_register(self, host: Host, partition: int, register: Ownership) -> None:
+    def _judge_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         config = self.world.config
-        for names in (register.cur, register.next):
+        for names in (ownership.cur, ownership.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
                 self.oracle.accuse(
                     "I10",
                     b"",
-                    f"{host.name} has an invalid register for partition {partition}: {register}",
+                    f"{host.name} has an invalid register for partition {partition}: {ownership}",
                 )
-        if register.phase == SWITCHED:
-            self._switched(host, partition, register.ver, register.cur, register.next)
-        elif register.phase == DONE and register.ver not in self._chains.get(partition, {}):
+        if ownership.phase == SWITCHED:
+            self._switched(host, partition, ownership.ver, ownership.cur, ownership.next)
+        elif ownership.phase == DONE and ownership.ver not in self._chains.get(partition, {}):
             self.oracle.accuse(
                 "I10", b"", f"{host.name}: partition {partition} is done but was never switched"
             )
@@ -102,10 +102,10 @@ class Registers(Checker):
 
     def at_rest(self) -> None:
         census = self.world.census
-        for partition, register in enumerate(census.table.registers):
-            if register == UNKNOWN:
+        for partition, ownership in enumerate(census.table.ownerships):
+            if ownership == UNKNOWN:
                 self.oracle.accuse("I10", b"", f"no node knows the owners of partition {partition}")
-            for name in register.cur:
+            for name in ownership.cur:
                 if census.status(name) not in (IN, LEAVING):
                     self.oracle.accuse(
                         "I11",

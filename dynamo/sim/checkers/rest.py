@@ -73,14 +73,14 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
     if len(dict.fromkeys(hashes.values())) > 1:
         return "I10", f"nodes disagree on the cluster state: {hashes}"
     cluster = rosters[inside[0]]
-    both = zip(cluster.table.registers, cluster.goals, strict=True)
-    for partition, (register, goal) in enumerate(both):
-        if register.next or (goal.ver and sorted(goal.owners) != sorted(register.cur)):
-            return "I10", f"partition {partition} is at {register}, but its goal is {goal.owners}"
-        if goal.ver and goal.owners[0] != register.cur[0]:
+    both = zip(cluster.table.ownerships, cluster.goals, strict=True)
+    for partition, (ownership, goal) in enumerate(both):
+        if ownership.next or (goal.ver and sorted(goal.owners) != sorted(ownership.cur)):
+            return "I10", f"partition {partition} is at {ownership}, but its goal is {goal.owners}"
+        if goal.ver and goal.owners[0] != ownership.cur[0]:
             return (
                 "I10",
-                f"partition {partition} is at {register}, but {goal.owners[0]} should be first",
+                f"partition {partition} is at {ownership}, but {goal.owners[0]} should be first",
             )
     for name, host in world.hosts.items():
         if host.forsaken and world.census.member_names(name):

@@ -58,7 +58,7 @@ class Census:
             self.enlist(name)
         self.founders = tuple(self.members)
         self.table = ring.Table(self.members, config.n, config.partitions)
-        self.first = [register.cur for register in self.table.registers]  # the initial owners
+        self.first = [ownership.cur for ownership in self.table.ownerships]  # the initial owners
         self.wishes: dict[str, DesiredStatus] = {}
 
     def enlist(self, name: str) -> None:
@@ -114,8 +114,8 @@ class Census:
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""
         news = False
-        for partition, register in enumerate(node.cluster.table.registers):
-            news |= self.table.adopt(partition, register)
+        for partition, ownership in enumerate(node.cluster.table.ownerships):
+            news |= self.table.adopt(partition, ownership)
         for name, wish in node.cluster.wishes.items():
             known = self.wishes.get(name)
             if known is None or KINDS["w"].order(wish) > KINDS["w"].order(known):

@@ -446,14 +446,14 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     task = commit(hand, "n1")["task"]
     gained = [partition for partition, goal in enumerate(cluster.goals) if goal.ver]
     for partition, phase in zip(gained, (ring.COPYING, ring.SWITCHED), strict=False):
-        cur, coming = cluster.table.registers[partition].cur, cluster.goals[partition].owners
-        register = ring.proposal(1, ring.COPYING, cur, coming)
-        cluster.adopt(partition, register)
+        cur, coming = cluster.table.ownerships[partition].cur, cluster.goals[partition].owners
+        ownership = ring.proposal(1, ring.COPYING, cur, coming)
+        cluster.adopt(partition, ownership)
         if phase == ring.SWITCHED:
-            cluster.adopt(partition, ring.advanced(register))
+            cluster.adopt(partition, ring.advanced(ownership))
     told = done(hand, "n1", "abort", task=task)
     assert told["arcs"] == told["moves"] == 1
-    assert goals.present(cluster)[gained[1]] == cluster.table.registers[gained[1]].next
+    assert goals.present(cluster)[gained[1]] == cluster.table.ownerships[gained[1]].next
     assert not any("n6" in names for names in goals.wanted(cluster))
 
 
@@ -493,9 +493,9 @@ def test_abort_rejects_finished_and_unknown_tasks() -> None:
 def arrive(cluster: ClusterState) -> None:
     """Complete every partition move immediately."""
     for partition, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[partition]
+        ownership = cluster.table.ownerships[partition]
         if not goals.arrived(cluster, partition):
-            move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
+            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
             cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 
@@ -657,10 +657,10 @@ def advance(side: Side, rng: random.Random) -> None:
     """Advance random partition moves by a random number of phases."""
     cluster = side.cluster
     for partition, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[partition]
-        if not goal.ver or {*register.cur} == {*goal.owners} or rng.random() < 0.5:
+        ownership = cluster.table.ownerships[partition]
+        if not goal.ver or {*ownership.cur} == {*goal.owners} or rng.random() < 0.5:
             continue
-        move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
+        move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
         for _ in range(rng.randint(0, 2)):
             move = ring.advanced(move)
         cluster.adopt(partition, move)

@@ -236,11 +236,11 @@ def test_the_table_shows_registers_and_goals() -> None:
     told = ask(hand, "n1", "table")
     assert told["partitions"] == len(told["registers"]) == len(told["goals"]) == 8
     assert (told["n"], told["ring"]) == (3, node.table.version)
-    for partition, register in enumerate(node.table.registers):
+    for partition, ownership in enumerate(node.table.ownerships):
         assert told["registers"][partition] == [
-            register.ver,
-            register.phase,
-            list(register.cur),
+            ownership.ver,
+            ownership.phase,
+            list(ownership.cur),
             [],
         ]
         assert told["goals"][partition] == list(node.cluster.goals[partition].owners)
@@ -326,9 +326,9 @@ def partitions_gained(cluster: Any, newcomer: str) -> int:
 
 def arrive(cluster: Any) -> None:
     for partition, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[partition]
-        if goal.ver and {*register.cur} != {*goal.owners}:
-            move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
+        ownership = cluster.table.ownerships[partition]
+        if goal.ver and {*ownership.cur} != {*goal.owners}:
+            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
             cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 

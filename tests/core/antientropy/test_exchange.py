@@ -308,7 +308,7 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     assert not hand.nodes[a].replica.identity.synced(partition)
     hand.lose = lambda src, dst, message: type(message) in told
     hand.run(1500)
-    assert hand.nodes[a].table.registers[partition] == coming
+    assert hand.nodes[a].table.ownerships[partition] == coming
     assert hand.nodes[a].replica.identity.synced(partition)
 
 

@@ -346,7 +346,7 @@ def test_incoming_replica_that_loses_rows_resyncs_before_the_switch():
     hand.until(lambda: rows(new) == rows(hand.b))
     hand.stores[new].damage(OBJECTS, *ALL)
     hand.stores[new].compact()
-    hand.until(lambda: hand.register(new).phase == SWITCHED)
+    hand.until(lambda: hand.ownership(new).phase == SWITCHED)
     assert rows(new) == rows(hand.b)
     hand.until_done(*goal)
     hand.check_data()

@@ -235,8 +235,10 @@ def test_large_differences_are_reconciled_in_both_directions():
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
     for name, partition_ids in (("n1", range(2048)), ("n2", range(2048, 4096))):
         for partition in partition_ids:
-            register = ring.proposal(1, ring.STABLE, some.cluster(name).table.owners(partition), ())
-            some.cluster(name).adopt(partition, register)
+            ownership = ring.proposal(
+                1, ring.STABLE, some.cluster(name).table.owners(partition), ()
+            )
+            some.cluster(name).adopt(partition, ownership)
         some.cluster(name).news.clear()
     some.sent.clear()
     some.nodes["n1"].gossip.hurry(["n2"])
@@ -456,13 +458,13 @@ def test_removed_node_learns_the_current_partition_owners():
     some = Ring()
     removed(some)
     cluster = some.cluster("n2")
-    for partition, register in enumerate(cluster.table.registers):
-        owners = tuple(name for name in register.cur if name != "n1")
+    for partition, ownership in enumerate(cluster.table.ownerships):
+        owners = tuple(name for name in ownership.cur if name != "n1")
         cluster.adopt(partition, ring.proposal(1, ring.STABLE, owners, ()))
     some.run(300)
     some.start("n1", run=100)
     assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
-    assert some.cluster("n1").table.registers == cluster.table.registers
+    assert some.cluster("n1").table.ownerships == cluster.table.ownerships
     assert some.cluster("n1").table.partitions_of("n1") == []
 
 
@@ -664,16 +666,16 @@ def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
     """A peer holds items that this node rejects, enough to fill every message."""
     some = Ring(nodes=2, partitions=2048, gossip_ms=50)
     for partition in range(1024):
-        register = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
-        some.cluster("n1")._set(f"r/{partition}", register)
+        ownership = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
+        some.cluster("n1")._set(f"r/{partition}", ownership)
     some.cluster("n1").news.clear()
     for partition in range(1024, 2048):
         some.cluster("n1").adopt(partition, ring.proposal(1, ring.STABLE, ("n2", "n1"), ()))
     some.cluster("n1").news.clear()
     some.run(50 * 40)
-    rounds = {register.round for register in some.cluster("n2").table.registers[1024:]}
+    rounds = {ownership.round for ownership in some.cluster("n2").table.ownerships[1024:]}
     assert rounds == {1}
-    assert some.cluster("n2").table.registers[5].round == 0
+    assert some.cluster("n2").table.ownerships[5].round == 0
 
 
 # --- large clusters -------------------------------------------------------------------------------

@@ -96,12 +96,12 @@ def test_send_failure_makes_a_peer_suspect_immediately():
 def test_failure_detection_never_changes_partition_ownership():
     """L1: liveness affects only the choice of fallback nodes and the read order."""
     hand = ManualRing(nodes=5)
-    before = list(hand.nodes["n1"].table.registers)
+    before = list(hand.nodes["n1"].table.ownerships)
     for name in ("n2", "n3", "n4"):
         hand.kill(name)
     hand.run(600)
     assert hand.nodes["n1"].detector.states() == {"n2": DOWN, "n3": DOWN, "n4": DOWN, "n5": UP}
-    assert hand.nodes["n1"].table.registers == before
+    assert hand.nodes["n1"].table.ownerships == before
     assert hand.owners() == hand.nodes["n5"].table.owners(hand.partition())
 
 
@@ -127,12 +127,12 @@ def test_next_due_time_is_within_one_probe_interval():
 def test_configured_member_list_does_not_change_an_existing_ring():
     """R1: deriving owners from a changed list would send requests to the wrong nodes."""
     hand = ManualRing()
-    registers = list(hand.nodes["n1"].table.registers)
+    ownerships = list(hand.nodes["n1"].table.ownerships)
     hand.put("n1", "v")
     hand.kill("n1")
     hand.members.append(hand.members[0]._replace(name="n4"))
     node = hand.start("n1")
-    assert node.table.registers == registers
+    assert node.table.ownerships == ownerships
     assert [event for event in node.events if event[0] == "listed and no member"] == [
         ("listed and no member", "n4")
     ]
@@ -339,8 +339,8 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
     hand.run(1)
     assert node.detector.state("n2") == DOWN
     assert node.detector.peers_not_up == 1
-    for partition, register in enumerate(node.table.registers):
-        cur = tuple(name for name in register.cur if name != "n2")
+    for partition, ownership in enumerate(node.table.ownerships):
+        cur = tuple(name for name in ownership.cur if name != "n2")
         node.cluster.adopt(partition, ring.proposal(1, 0, cur, ()))
     hand.run(1)
     assert node.detector.peers_not_up == 0

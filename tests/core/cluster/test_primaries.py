@@ -39,7 +39,7 @@ def legacy_bootstrap() -> Iterator[None]:
     """Make nodes with empty disks compute the first table as 0.3.0 does."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(primaries, "assign", lambda table, members: table)
-        patch.setattr(ring, "_first_registers", ring._first_registers.__wrapped__)
+        patch.setattr(ring, "_first_ownerships", ring._first_ownerships.__wrapped__)
         yield
 
 

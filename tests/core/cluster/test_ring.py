@@ -48,7 +48,7 @@ def test_every_node_computes_the_same_table_from_members_in_any_order(count):
     table = Table(some, 3, 64)
     table.check()
     random.Random(1).shuffle(some)
-    assert Table(some, 3, 64).registers == table.registers
+    assert Table(some, 3, 64).ownerships == table.ownerships
     assert len(table.owners(0)) == min(3, count)
 
 
@@ -70,13 +70,13 @@ def test_fallbacks_are_the_usable_non_replica_nodes():
 def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
     table = Table(members(4), 3, 8)
-    old = table.registers[5]
+    old = table.ownerships[5]
     new = Ownership(2, 1, 9, old.cur, ("n0", "n1", "n3"))
     assert table.adopt(5, new)
     assert table.version == 2
     for lower in (old, new, new._replace(tie=8), new._replace(phase=0, tie=99)):
         assert not table.adopt(5, lower)
-    assert table.registers[5] == new
+    assert table.ownerships[5] == new
 
 
 def test_clients_can_read_the_packed_owners():

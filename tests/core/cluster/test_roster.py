@@ -41,15 +41,15 @@ owners = st.lists(names, min_size=1, max_size=3, unique=True).map(tuple)
 
 
 @st.composite
-def registers(draw) -> ring.Ownership:
+def ownerships(draw) -> ring.Ownership:
     cur, coming = draw(owners), draw(owners)
     phase = draw(st.sampled_from([ring.STABLE, ring.COPYING, ring.SWITCHED, ring.DONE]))
     if phase == ring.STABLE:
         return ring.proposal(draw(counters), phase, cur, ())
-    register = ring.proposal(draw(counters), ring.COPYING, cur, coming)
+    ownership = ring.proposal(draw(counters), ring.COPYING, cur, coming)
     for _ in range(phase - ring.COPYING):
-        register = ring.advanced(register)
-    return register
+        ownership = ring.advanced(ownership)
+    return ownership
 
 
 statuses = st.integers(it.OUT, it.REMOVED)
@@ -68,7 +68,7 @@ ITEM = {
     "t": st.builds(
         Task, st.integers(0, 1), counters, st.just((("join", "n4"),)), st.just((("n4", 0, 1),))
     ),
-    "r": registers(),
+    "r": ownerships(),
     "k": st.builds(
         it.Key,
         counters,
@@ -117,7 +117,7 @@ def test_merge_is_independent_of_order_and_duplicates(sent, rng):
     first, second = everything(one), everything(two)
     assert first.pop(own)[1:] == second.pop(own)[1:]
     assert first == second
-    assert one.table.registers == two.table.registers
+    assert one.table.ownerships == two.table.ownerships
     assert one.table.version == two.table.version
     assert list(one.table.members) == list(two.table.members)
     assert one.closed == two.closed
@@ -150,7 +150,7 @@ def test_cluster_state_survives_a_restart(sent):
     again.check()
     assert everything(again) == everything(first)
     assert (again.hash, again.buckets()) == (first.hash, first.buckets())
-    assert again.table.registers == first.table.registers
+    assert again.table.ownerships == first.table.ownerships
     assert again.closed == first.closed
     assert not again.news
 
@@ -178,8 +178,8 @@ def test_older_item_never_replaces_a_newer_one():
     higher = ring.proposal(3, ring.COPYING, ("n1", "n2"), ("n1", "n4"))
     assert some.adopt(2, higher)
     assert not some.adopt(2, ring.proposal(2, ring.STABLE, ("n5",), ()))
-    assert not some.take("r/2", some.table.registers[2])
-    assert some.table.registers[2] == higher
+    assert not some.take("r/2", some.table.ownerships[2])
+    assert some.table.ownerships[2] == higher
 
 
 def test_local_change_must_be_newer_than_the_current_item():
@@ -429,7 +429,7 @@ def test_partial_cluster_state_prevents_bootstrap(known):
     store.commit()
     again = cluster(store=store)
     assert again.item(known) == item
-    assert sum(bool(register.ver) for register in again.table.registers) == (known == "r/5")
+    assert sum(bool(ownership.ver) for ownership in again.table.ownerships) == (known == "r/5")
     assert again.closed is not None
 
 

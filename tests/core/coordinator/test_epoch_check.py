@@ -45,7 +45,7 @@ class Still(ManualRing):
         self.sent.clear()
 
     def plan(self, cur: tuple[str, ...], coming: tuple[str, ...], number: int = 1) -> None:
-        self.r0 = next(iter(self.nodes.values())).table.registers[self.partition()]
+        self.r0 = next(iter(self.nodes.values())).table.ownerships[self.partition()]
         self.r1 = ring.proposal(number, COPYING, cur, coming)
         self.r2 = ring.advanced(self.r1)
         self.r3 = ring.advanced(self.r2)
@@ -64,8 +64,8 @@ class Still(ManualRing):
             node.step(self.now, [])  # discard the messages that this triggers
             node.replica.identity.set_synced(self.partition(), phase >= SWITCHED or name != self.d)
 
-    def register(self, name: str) -> Ownership:
-        return self.nodes[name].table.registers[self.partition()]
+    def ownership(self, name: str) -> Ownership:
+        return self.nodes[name].table.ownerships[self.partition()]
 
     def asked(self, *kinds: type[m.Message], since: int = 0) -> list[str]:
         """Return the sorted recipients of messages of these types, with repeats."""
@@ -82,9 +82,11 @@ class Still(ManualRing):
         kinds = {*REQUESTS, m.Register} - {m.Ping, m.Pong}
         return [msg for to, msg in answers if to == src and type(msg) in kinds]
 
-    def replicate(self, register: Ownership, req: int = 7, durable: int = 0, hint_target: str = ""):
+    def replicate(
+        self, ownership: Ownership, req: int = 7, durable: int = 0, hint_target: str = ""
+    ):
         obj = self.stores[self.a].get(OBJECTS, self.storage_key())[8:]
-        ver, phase = register[:2]
+        ver, phase = ownership[:2]
         return m.Replicate(req, 500, self.full(), ver, phase, hint_target, 1, durable, b"", [], obj)
 
 
@@ -197,15 +199,15 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
     hand.put(hand.a, "v")
     hand.at(there, hand.b)
     hand.forget_row(hand.b)
-    register = hand.phases[here]
-    ver, phase = register[:2]
+    ownership = hand.phases[here]
+    ver, phase = ownership[:2]
     put = m.Put(3, 500, hand.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
     for message in (
         m.Fetch(7, 500, hand.full(), ver, phase, b""),
         m.AskId(7, 500, hand.full(), ver, phase, value_id("v")),
         m.Forward(7, frames.pack(put), ver, phase),
-        hand.replicate(register),
-        hand.replicate(register, hint_target=hand.c),
+        hand.replicate(ownership),
+        hand.replicate(ownership, hint_target=hand.c),
     ):
         answers = hand.ask(hand.b, message, hand.a)
         if here == there:
@@ -217,7 +219,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
             assert answers == [m.Refused(7, hand.partition(), *fields)]
     assert bool(hand.values(hand.b)) == (here == there)
     assert bool(hand.hints(hand.b)) == (here == there)
-    assert hand.register(hand.b) == hand.phases[there], "a request does not update the register"
+    assert hand.ownership(hand.b) == hand.phases[there], "a request does not update the register"
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
@@ -252,7 +254,7 @@ def test_request_updates_the_stale_register_on_either_side():
     hand = Still()
     hand.at(COPYING, hand.b)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
-    assert [hand.register(name) for name in (hand.a, hand.b, hand.c, hand.d)] == [hand.r1] * 4
+    assert [hand.ownership(name) for name in (hand.a, hand.b, hand.c, hand.d)] == [hand.r1] * 4
     assert hand.nodes[hand.a].stats["registers_learnt"] == 1, "learned from b"
     assert hand.nodes[hand.a].stats["registers_taught"] == 2, "sent to c and d"
     assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
@@ -261,13 +263,13 @@ def test_request_updates_the_stale_register_on_either_side():
 def test_replica_without_a_register_learns_it_from_a_put():
     hand = Still()
     partition = hand.partition()
-    hand.nodes[hand.b].table.registers[partition] = Ownership(0, 0, 0, (), ())
+    hand.nodes[hand.b].table.ownerships[partition] = Ownership(0, 0, 0, (), ())
     refusal = hand.ask(hand.b, m.Fetch(7, 500, hand.full(), *hand.r0[:2], b""))
     assert refusal == [m.Refused(7, partition, 0, 0, 0, [], [])]
     asked = hand.put(hand.b, "x")
     assert (type(asked), asked.code, asked.maybe_applied) == (m.Failed, m.NOT_READY, 0)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
-    assert hand.register(hand.b) == hand.r0
+    assert hand.ownership(hand.b) == hand.r0
 
 
 def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
@@ -304,9 +306,9 @@ def test_invalid_register_in_a_refusal_is_rejected():
     for fields in bad:
         hand.ask(hand.a, m.Refused(7, *fields), hand.b)
     assert node.stats["malformed"] == len(bad)
-    assert hand.register(hand.a) == hand.r0
+    assert hand.ownership(hand.a) == hand.r0
     hand.ask(hand.a, m.Refused(7, partition, *hand.r1[:3], cur, coming), hand.b)
-    assert hand.register(hand.a) == hand.r1, "an unsolicited valid register is adopted"
+    assert hand.ownership(hand.a) == hand.r1, "an unsolicited valid register is adopted"
 
 
 def test_adopted_register_is_synced_to_disk_before_responding():
@@ -331,7 +333,7 @@ def test_put_started_in_phase_0_is_retargeted_to_phase_2():
     answer = hand.put(hand.a, "v", w=m.ALL)
     assert ok(answer)
     assert sorted(answer.acked) == hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
-    assert {hand.register(name) for name in (hand.a, hand.b, hand.c, hand.d)} == {hand.r2}
+    assert {hand.ownership(name) for name in (hand.a, hand.b, hand.c, hand.d)} == {hand.r2}
     assert hand.nodes[hand.a].stats["puts_retargeted"] in (1, 2)
 
 
@@ -519,7 +521,7 @@ def test_put_keeps_its_original_register_until_refused():
     hand.run(4)
     assert ok(hand.answer())
     (op,) = hand.nodes[hand.a].operations.pending.values()
-    assert op.register == hand.r1
+    assert op.ownership == hand.r1
 
 
 def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
@@ -529,7 +531,7 @@ def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
     answer = hand.put(hand.a, "v", attempt=1, ms=6)
     (op,) = hand.nodes[hand.a].operations.pending.values()
     assert answer is None
-    assert op.register == hand.r1
+    assert op.ownership == hand.r1
     assert op.acked_by == {hand.a: hand.a}
     assert hand.nodes[hand.a].stats["questions_retargeted"] == 1
     hand.release()
@@ -688,7 +690,7 @@ def test_refused_read_restarts_under_the_new_register():
     hand = Still()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     assert ok(hand.put(hand.b, "v", w=m.ALL))
-    hand.nodes[hand.a].table.registers[hand.partition()] = hand.r0  # undo the update
+    hand.nodes[hand.a].table.ownerships[hand.partition()] = hand.r0  # undo the update
     hand.nodes[hand.a].table._readers[hand.partition()] = hand.r0.readers
     hand.nodes[hand.a].table._writers[hand.partition()] = hand.r0.cur
     hand.sent.clear()
@@ -711,7 +713,7 @@ def test_responses_from_different_phases_do_not_form_a_quorum():
     hand.flying += late
     hand.run(4)
     (op,) = hand.nodes[hand.a].operations.pending.values()
-    assert op.register == hand.r2
+    assert op.ownership == hand.r2
     assert op.acked == [hand.a]
     assert late[0][2].req != op.req
     hand.release()
@@ -767,7 +769,7 @@ def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
         assert "v1" in hand.read(hand.b, flags=0), (before, after)
         assert ok(hand.put(hand.b, "v2", flags=0))
         assert hand.read(hand.a, flags=0) == ["v2"], "the stale node reads the new value"
-        assert hand.register(hand.a) == hand.phases[after]
+        assert hand.ownership(hand.a) == hand.phases[after]
 
 
 # --- forwarded requests ---------------------------------------------------------------------------
@@ -784,7 +786,7 @@ def test_request_forwarded_to_a_former_replica_is_redirected():
     ]
     assert (first, second) == (hand.a, hand.d)
     assert hand.holders() == sorted([hand.b, hand.c, hand.d])
-    assert hand.register(via) == hand.r3
+    assert hand.ownership(via) == hand.r3
     assert hand.read(via) == ["v"]
 
 
@@ -795,7 +797,7 @@ def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
     hand.at(DONE, via)
     hand.nodes[hand.d].replica.identity.set_synced(hand.partition(), True)
     assert ok(hand.put(via, "v"))
-    assert hand.register(hand.d) == hand.r3
+    assert hand.ownership(hand.d) == hand.r3
     asked = [dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)]
     assert asked == [hand.d, hand.d]
     assert hand.read(via) == ["v"]

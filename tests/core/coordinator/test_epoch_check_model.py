@@ -36,15 +36,15 @@ LEVELS = [(3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 3, 3)]  # N, R, W
 class Write:
     """A put in flight, with the replicas that have acknowledged it."""
 
-    def __init__(self, model: Model, number: int, register: Ownership) -> None:
+    def __init__(self, model: Model, number: int, ownership: Ownership) -> None:
         self.model = model
         self.number = number
         self.acked_by: dict[str, str] = {}
-        self.aim(register)
+        self.aim(ownership)
 
-    def aim(self, register: Ownership) -> None:
-        self.register = register
-        lists = self.model.write_sets(register)
+    def aim(self, ownership: Ownership) -> None:
+        self.ownership = ownership
+        lists = self.model.write_sets(ownership)
         self.owners = tuple(dict.fromkeys(name for names in lists for name in names))
         self.quorum = quorum_for_write(self.model.config.w, lists, 0, 0)
         self.acked_by = {name: name for name in self.acked_by if name in self.owners}
@@ -61,14 +61,14 @@ class Write:
 class Read:
     """A get in flight. `least` is the last write acknowledged before it began."""
 
-    def __init__(self, model: Model, least: int, register: Ownership) -> None:
+    def __init__(self, model: Model, least: int, ownership: Ownership) -> None:
         self.model = model
         self.least = least
-        self.aim(register)
+        self.aim(ownership)
 
-    def aim(self, register: Ownership) -> None:
-        self.register = register
-        self.owners = register.readers
+    def aim(self, ownership: Ownership) -> None:
+        self.ownership = ownership
+        self.owners = ownership.readers
         self.found: dict[str, int] = {}
 
     def take(self, name: str) -> bool:
@@ -92,8 +92,10 @@ class Model:
         coming = tuple("new" if i == loser else name for i, name in enumerate(cur))
         stable = Ownership(FIRST_VER, STABLE, tie_of(cur, ()), cur, ())
         self.move = ring.proposal(1, COPYING, cur, coming)  # the driver's current register
-        self.replicas = {name: SimpleNamespace(register=stable, number=0) for name in (*cur, "new")}
-        self.replicas["new"].register = self.move
+        self.replicas = {
+            name: SimpleNamespace(ownership=stable, number=0) for name in (*cur, "new")
+        }
+        self.replicas["new"].ownership = self.move
         self.known = [stable] * COORDINATORS
         self.confirmed: dict[str, None] = {}
         if variant == "copied at once":
@@ -102,8 +104,8 @@ class Model:
         self.under_way: list[Write | Read] = []
         self.numbers = self.acked = self.stale = self.reads = 0
 
-    def write_sets(self, register: Ownership) -> tuple[tuple[str, ...], ...]:
-        return (register.readers,) if self.variant == "one list" else register.write_sets
+    def write_sets(self, ownership: Ownership) -> tuple[tuple[str, ...], ...]:
+        return (ownership.readers,) if self.variant == "one list" else ownership.write_sets
 
     def run(self) -> None:
         begin = self.rng.randrange(STEPS // 2)
@@ -122,13 +124,13 @@ class Model:
     # --- clients ----------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        register = self.rng.choice(self.known)
+        ownership = self.rng.choice(self.known)
         if self.rng.random() < 0.5:
             self.numbers += 1
-            self.under_way.append(Write(self, self.numbers, register))
+            self.under_way.append(Write(self, self.numbers, ownership))
         else:
             self.reads += 1
-            self.under_way.append(Read(self, self.acked, register))
+            self.under_way.append(Read(self, self.acked, ownership))
 
     def ask(self, op: Write | Read) -> None:
         """Send one message of an operation to a replica, and handle the response (F1, F2)."""
@@ -136,36 +138,36 @@ class Model:
         if self.rng.random() < 0.25:
             return
         replica = self.replicas[name]
-        if replica.register[:2] != op.register[:2] and self.variant != "no fence":
-            if replica.register[:3] > op.register[:3]:
-                op.aim(replica.register)
-                self.learn(replica.register)
+        if replica.ownership[:2] != op.ownership[:2] and self.variant != "no fence":
+            if replica.ownership[:3] > op.ownership[:3]:
+                op.aim(replica.ownership)
+                self.learn(replica.ownership)
                 return
-            self.tell(name, op.register)
+            self.tell(name, op.ownership)
         if op.take(name):
             self.under_way.remove(op)
             if isinstance(op, Write):
                 self.acked = max(self.acked, op.number)
 
-    def learn(self, register: Ownership) -> None:
+    def learn(self, ownership: Ownership) -> None:
         """Give a register to a random coordinator."""
         at = self.rng.randrange(COORDINATORS)
-        self.known[at] = max(self.known[at], register)
+        self.known[at] = max(self.known[at], ownership)
 
     # --- the move ---------------------------------------------------------------------------------
 
-    def tell(self, name: str, register: Ownership) -> None:
+    def tell(self, name: str, ownership: Ownership) -> None:
         """Give a register to a replica. A former replica drops its data immediately."""
         replica = self.replicas[name]
-        replica.register = max(replica.register, register)
-        if replica.register.phase == DONE and name not in replica.register.cur:
+        replica.ownership = max(replica.ownership, ownership)
+        if replica.ownership.phase == DONE and name not in replica.ownership.cur:
             replica.number = 0
 
     def gossip(self) -> None:
-        register = self.rng.choice([replica.register for replica in self.replicas.values()])
-        self.learn(register)
+        ownership = self.rng.choice([replica.ownership for replica in self.replicas.values()])
+        self.learn(ownership)
         if self.rng.random() < 0.3:
-            self.tell(self.rng.choice(list(self.replicas)), register)
+            self.tell(self.rng.choice(list(self.replicas)), ownership)
 
     def drive(self) -> None:
         """Let the incoming replica take one step of its move, unless the message is lost."""
@@ -177,7 +179,7 @@ class Model:
         name = self.rng.choice(cur)
         if len(self.confirmed) < enough:
             self.tell(name, move)
-            if self.replicas[name].register[:2] >= move[:2]:
+            if self.replicas[name].ownership[:2] >= move[:2]:
                 self.confirmed[name] = None
         elif move.phase == SWITCHED:
             self.advance()

@@ -435,8 +435,8 @@ def test_direct_read_returns_the_local_row_and_the_required_quorum():
     hand.sent.clear()
     flags = m.SLOPPY | m.DIRECT
     whole, brief = hand.get(a, flags=flags), hand.get(b, flags=flags | m.BRIEF)
-    register = hand.nodes[a].table.registers[hand.partition()]
-    assert whole.part == brief.part == (register.ver << 2 | register.phase) << 8 | 2
+    ownership = hand.nodes[a].table.ownerships[hand.partition()]
+    assert whole.part == brief.part == (ownership.ver << 2 | ownership.phase) << 8 | 2
     assert whole.check == brief.check != b""
     assert (bool(whole.context), brief.context) == (True, b"")
     assert ([value[1] for value in whole.values], brief.values) == ([b"v"], [])

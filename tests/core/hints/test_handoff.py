@@ -400,7 +400,7 @@ def give(hand: ManualRing, owners: tuple[str, ...], key: str = "k") -> None:
     """Tell every node that `owners` own the key's partition."""
     partition = hand.partition(key)
     for node in hand.nodes.values():
-        held = node.table.registers[partition]
+        held = node.table.ownerships[partition]
         node.cluster.adopt(partition, ring.proposal(held.round + 1, ring.DONE, owners, ()))
 
 
@@ -689,7 +689,7 @@ def test_hint_with_only_superseded_ids_does_not_count_toward_r():
     hand = ManualRing(nodes=5)
     a, b, c = hand.owners()
     spare = next(name for name in hand.names if name not in (a, b, c))
-    ver, phase = hand.nodes[a].table.registers[hand.partition()][:2]
+    ver, phase = hand.nodes[a].table.ownerships[hand.partition()][:2]
     hint = m.Replicate(9, 500, hand.full(), ver, phase, b, 1, 0, b"", [b"i" * 16], b"")
     hand.lose = lambda src, dst, message: dst == b
     hand.flying.append((a, spare, hint))

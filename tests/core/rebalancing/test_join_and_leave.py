@@ -45,7 +45,7 @@ def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
     assert isinstance(answer, m.PutOk)
     hand.go(c, d, e)
     hand.run(4_000)
-    cur = hand.register(c).cur
+    cur = hand.ownership(c).cur
     holders = [name for name in cur if hand.values(name) == ["acked"]]
     assert len(holders) > len(cur) - quorum(len(cur)), "every read quorum includes a holder"
     hand.heal()

@@ -35,7 +35,7 @@ def test_move_switches_within_twelve_message_delays_without_timers():
     hand = Ring()
     goal = (hand.a, hand.spare[0], hand.c)
     hand.go(*goal, via=hand.spare[0])
-    took = hand.until(lambda: hand.register(hand.spare[0]).phase == SWITCHED)
+    took = hand.until(lambda: hand.ownership(hand.spare[0]).phase == SWITCHED)
     assert took <= 1 + 8 + 4, "four of the delays are for syncing rows"
     assert hand.until_done(*goal) <= 6, "two more delays, plus gossip to the other nodes"
     hand.check_data()
@@ -51,7 +51,7 @@ def test_empty_partition_switches_in_eight_message_delays():
     goal = Goal(1 << ring.BALLOT_BITS, tie_of((new, b, c), ()), (new, b, c))
     hand.nodes[new].cluster.change(f"g/{hand.partition()}", goal)
     hand.run(1 + 8)
-    assert hand.nodes[new].table.registers[hand.partition()].phase == SWITCHED
+    assert hand.nodes[new].table.ownerships[hand.partition()].phase == SWITCHED
 
 
 def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monkeypatch):
@@ -81,11 +81,11 @@ def test_replicas_are_replaced_one_at_a_time():
     hand.go(*hand.spare)
     while not hand.is_done(*hand.spare):
         hand.run(1)
-        seen.append(node.table.registers[hand.partition()])
+        seen.append(node.table.ownerships[hand.partition()])
         assert hand.now < 10_000
-    for register in seen:
-        assert len({*register.next} - {*register.cur}) <= 1
-    assert len({register.ver for register in seen}) == 4
+    for ownership in seen:
+        assert len({*ownership.next} - {*ownership.cur}) <= 1
+    assert len({ownership.ver for ownership in seen}) == 4
     assert hand.now - paxos.ABSTAIN_MS < 400, "each step begins as the previous one ends"
     hand.check_data()
 
@@ -128,13 +128,13 @@ def test_concurrent_moves_are_limited_by_transfer_arcs():
     hand = Ring(nodes=4, partitions=32, transfer_arcs=3)
     new = "n4"
     node = hand.nodes[new]
-    for partition, register in enumerate(node.table.registers):
-        if new not in register.cur:
-            hand.go(new, *register.cur[1:], via=new, partition=partition)
+    for partition, ownership in enumerate(node.table.ownerships):
+        if new not in ownership.cur:
+            hand.go(new, *ownership.cur[1:], via=new, partition=partition)
     most = 0
-    while any(new not in register.cur for register in node.table.registers):
+    while any(new not in ownership.cur for ownership in node.table.ownerships):
         hand.run(1)
-        moving = sum(register.phase == COPYING for register in node.table.registers)
+        moving = sum(ownership.phase == COPYING for ownership in node.table.ownerships)
         most = max(most, moving)
         assert hand.now < 10_000
     assert most == 3
@@ -147,13 +147,15 @@ def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
     table = hand.nodes["n1"].table
     from dynamo.core.cluster import planner
 
-    goals = planner.plan([register.cur for register in table.registers], members, 3)
+    goals = planner.plan([ownership.cur for ownership in table.ownerships], members, 3)
     for partition, goal in enumerate(goals):
-        if sorted(goal) != sorted(table.registers[partition].cur):
+        if sorted(goal) != sorted(table.ownerships[partition].cur):
             hand.go(*goal, partition=partition)
     count = hand.tasks
     hand.sent.clear()
-    hand.until(lambda: [sorted(r.cur) for r in table.registers] == [sorted(g) for g in goals], 1500)
+    hand.until(
+        lambda: [sorted(r.cur) for r in table.ownerships] == [sorted(g) for g in goals], 1500
+    )
     asked = [msg for _, _, msg in hand.sent if isinstance(msg, m.Roots)]
     assert len(asked) < 2 * count
 
@@ -238,9 +240,9 @@ def test_another_replica_finishes_phase_2_when_the_driver_dies():
     hand.until_sent("switch")
     hand.run(1)
     hand.kill(new)
-    assert hand.register(hand.b).phase == SWITCHED
+    assert hand.ownership(hand.b).phase == SWITCHED
     hand.run(hand.config.suspicion_ms - 50)
-    assert hand.register(hand.b).phase == SWITCHED, "no takeover before the suspicion timeout"
+    assert hand.ownership(hand.b).phase == SWITCHED, "no takeover before the suspicion timeout"
     hand.until_done(new, hand.b, hand.c)
     hand.start(new)
     hand.check_data()
@@ -269,13 +271,13 @@ def test_move_without_votes_is_superseded_by_a_new_goal():
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
     hand.kill(new)
-    version = hand.register(hand.b).ver
+    version = hand.ownership(hand.b).ver
     hand.go(other, hand.b, hand.c)
     hand.until_done(other, hand.b, hand.c)
     assert not sum(node.stats["moves_rolled_on"] for node in hand.nodes.values())
     hand.start(new)
     hand.run(3000)
-    assert hand.register(new).ver > version
+    assert hand.ownership(new).ver > version
     hand.check_data()
 
 
@@ -304,11 +306,11 @@ def test_aborted_change_restores_the_original_replicas(stage):
     hand.go(*before, via=hand.b)
     hand.until(
         lambda: all(
-            sorted(hand.register(n).cur) == sorted(before) and not hand.register(n).next
+            sorted(hand.ownership(n).cur) == sorted(before) and not hand.ownership(n).next
             for n in hand.names
         )
     )
-    phases = {hand.register(name).phase for name in hand.names}
+    phases = {hand.ownership(name).phase for name in hand.names}
     assert phases == ({STABLE} if early else {DONE})
     hand.check_data()
     assert not hand.values(new), "the copied rows are dropped"
@@ -329,7 +331,7 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     assert hand.nodes[new].cluster.closed is None
     assert hand.read(hand.a, r=3) == ["v"]
     for partition in range(4):
-        owners = hand.nodes[hand.a].table.registers[partition].cur
+        owners = hand.nodes[hand.a].table.ownerships[partition].cur
         other = next(name for name in hand.names if name not in (*owners, new))
         hand.go(*(other if name == new else name for name in owners), partition=partition)
     hand.until(lambda: not any(cluster.belongs(new) for cluster in rosters))
@@ -346,15 +348,15 @@ def test_abandoned_higher_promise_does_not_block_a_move():
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
-    version = hand.register(new).ver
+    version = hand.ownership(new).ver
     hand.kill(hand.a)
     ballot = (99 << ring.BALLOT_BITS) + version % (1 << ring.BALLOT_BITS)
     code, *_ = hand.nodes[hand.b].elector.ballots.promise(
         hand.partition(), ballot, version, COPYING
     )
     assert code == paxos.YES
-    hand.until(lambda: hand.register(hand.b).phase == DONE)
-    assert hand.register(hand.b).cur == (new, hand.b, hand.c)
+    hand.until(lambda: hand.ownership(hand.b).phase == DONE)
+    assert hand.ownership(hand.b).cur == (new, hand.b, hand.c)
     assert hand.nodes[hand.b].elector.ballots.held(hand.partition()).ballot > ballot
     assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
     hand.start(hand.a)
@@ -370,16 +372,16 @@ def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
     hand.go(new, hand.b, hand.c)
     hand.until_sent("confirm")
     hand.run(3_000)
-    assert hand.register(new).phase == COPYING
+    assert hand.ownership(new).phase == COPYING
     hand.kill(hand.c)
     hand.heal()
     hand.run(3_000)
     line = hand.nodes[new].moves.view()[0]
-    assert hand.register(new).phase == COPYING
+    assert hand.ownership(new).phase == COPYING
     assert hand.c in line["why"]
     for name in (hand.a, hand.c):
         hand.nodes[hand.b].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
-    hand.until(lambda: hand.register(hand.b).phase == DONE and new in hand.register(hand.b).cur)
+    hand.until(lambda: hand.ownership(hand.b).phase == DONE and new in hand.ownership(hand.b).cur)
     assert hand.values(new) == ["v"]
 
 
@@ -423,7 +425,7 @@ def copying(hand: Ring, name: str, *owners: str) -> None:
     partition = hand.partition("hits")
     hand.lose = lost(m.Keys)
     hand.go(*owners, partition=partition)
-    hand.until(lambda: hand.nodes[name].table.registers[partition].phase == COPYING)
+    hand.until(lambda: hand.nodes[name].table.ownerships[partition].phase == COPYING)
 
 
 def test_forwarded_increment_is_not_reapplied_after_the_partition_moves_here():
@@ -463,7 +465,7 @@ def test_move_messages_carry_their_goal():
     hand.settle()
     hand.lose = lost(m.Gossip, m.Buckets, m.Items)
     hand.go(new, other, hand.c, via=other)
-    hand.until(lambda: hand.register(new).cur == (new, other, hand.c), 50)
+    hand.until(lambda: hand.ownership(new).cur == (new, other, hand.c), 50)
     assert sum(node.stats["moves_begun"] for node in hand.nodes.values()) == 2
     assert hand.nodes[new].cluster.goals[hand.partition()].owners == (new, other, hand.c)
 
@@ -514,9 +516,9 @@ def test_only_the_majority_side_can_move_a_partition():
     hand.run(500)
     hand.go(new, hand.b, hand.c, via=new)
     hand.run(3000)
-    assert hand.register(new).phase == STABLE
+    assert hand.ownership(new).phase == STABLE
     hand.go(hand.a, hand.b, other, via=other)
-    hand.until(lambda: hand.register(other).cur == (hand.a, hand.b, other))
+    hand.until(lambda: hand.ownership(other).cur == (hand.a, hand.b, other))
     hand.settle(500)
     hand.go(new, hand.b, other)
     hand.until_done(new, hand.b, other)
@@ -531,11 +533,11 @@ def test_higher_goal_wins_after_a_network_partition_heals():
     hand.go(hand.a, hand.b, x, via=x)
     hand.go(hand.a, y, hand.c, via=y)
     hand.run(4000)
-    assert hand.register(x).cur == (hand.a, hand.b, x), "x's side had a fence quorum"
-    assert hand.register(y).phase == STABLE
+    assert hand.ownership(x).cur == (hand.a, hand.b, x), "x's side had a fence quorum"
+    assert hand.ownership(y).phase == STABLE
     hand.settle(3000)
-    hand.until(lambda: {*hand.register(z).cur} == {hand.a, y, hand.c})
-    hand.until(lambda: all(not hand.register(n).next for n in hand.names))
+    hand.until(lambda: {*hand.ownership(z).cur} == {hand.a, y, hand.c})
+    hand.until(lambda: all(not hand.ownership(n).next for n in hand.names))
     hand.check_data()
 
 
@@ -550,10 +552,10 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
         hand.until_sent("copy")
         # `c` stays in phase 1, while the other replicas complete the move.
         split(hand, hand.c, hand.spare[1])
-        hand.until(lambda: hand.register(new).phase == DONE)
+        hand.until(lambda: hand.ownership(new).phase == DONE)
         hand.go(*before, via=hand.c)
         hand.run(4_000)
-        there = hand.register(hand.c)
+        there = hand.ownership(hand.c)
         hand.heal()
         return new, there
 
@@ -561,10 +563,10 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     new, there = play(hand)
     assert there.phase == COPYING, "c cannot decide without promises from other nodes"
     hand.run(200)
-    assert max(hand.register(name)[:3] for name in hand.names)[1] != STABLE
+    assert max(hand.ownership(name)[:3] for name in hand.names)[1] != STABLE
     hand.until(
         lambda: (
-            {*hand.register(new).cur} == {hand.a, hand.b, hand.c} and not hand.register(new).next
+            {*hand.ownership(new).cur} == {hand.a, hand.b, hand.c} and not hand.ownership(new).next
         )
     )
     hand.check_data()
@@ -574,7 +576,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     hand = Ring()
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
-    hand.until(lambda: hand.register(new)[:3] == there[:3])
+    hand.until(lambda: hand.ownership(new)[:3] == there[:3])
     assert not hand.nodes[hand.a].replica.identity.synced(hand.partition()), (
         "it may have dropped its rows"
     )
@@ -594,7 +596,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     held = {
         name: hand.nodes[name].elector.ballots.held(hand.partition()) for name in (hand.a, hand.b)
     }
-    assert {vote.about for vote in held.values()} == {hand.register(hand.a).ver}
+    assert {vote.about for vote in held.values()} == {hand.ownership(hand.a).ver}
     hand.kill(hand.a)
     hand.wipe(hand.a)
     hand.lose = lambda src, dst, msg: dst == hand.a and isinstance(msg, m.RootsAre)
@@ -602,7 +604,9 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.run(paxos.ABSTAIN_MS + 200)
     mine = hand.nodes[hand.a].elector.ballots
     assert mine.abstains(hand.partition()), "it has not synced with any peer"
-    assert mine.promise(hand.partition(), 99 << 16, *hand.register(hand.a)[:2])[0] == paxos.UNSYNCED
+    assert (
+        mine.promise(hand.partition(), 99 << 16, *hand.ownership(hand.a)[:2])[0] == paxos.UNSYNCED
+    )
     hand.heal()
     hand.until(lambda: not mine.abstains(hand.partition()))
     assert mine.held(hand.partition()) == held[hand.b]
@@ -634,7 +638,7 @@ def test_late_promises_are_ignored():
         hand.flying.append((hand.a, new, msg))
     hand.held.clear()
     hand.run(2)
-    assert hand.register(new).phase == STABLE
+    assert hand.ownership(new).phase == STABLE
     hand.release()
     hand.until_done(new, hand.b, hand.c)
 
@@ -675,7 +679,7 @@ def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
         hand.kill(name)
     hand.go(hand.a, x, y)
     hand.run(2000)
-    assert hand.register(x).phase == STABLE
+    assert hand.ownership(x).phase == STABLE
     for name in (hand.b, hand.c):
         hand.nodes[x].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
     hand.until_done(hand.a, x, y)
@@ -743,7 +747,7 @@ def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
     hand.run(20)
     new = hand.spare[0]
     for partition in range(4):
-        owners = hand.nodes[hand.a].table.registers[partition].cur
+        owners = hand.nodes[hand.a].table.ownerships[partition].cur
         if new not in owners:
             hand.go(new, *owners[1:], partition=partition)
     hand.until_sent("copy")
@@ -880,7 +884,7 @@ def test_all_nodes_stay_ready_during_a_transfer():
     for _ in range(500):
         hand.run(1)
         assert all(node.ready for node in hand.nodes.values())
-    assert hand.register(new).phase == COPYING
+    assert hand.ownership(new).phase == COPYING
     assert not hand.nodes[new].replica.identity.synced(0)
 
 
@@ -935,19 +939,19 @@ def test_move_tolerates_duplicated_and_late_messages(kind):
 def test_invalid_move_messages_are_counted_and_ignored():
     hand = Ring()
     partition, cur = hand.partition(), list(hand.owners())
-    register = hand.register(hand.a)
-    far = register.ver + (1 << 46)
+    ownership = hand.ownership(hand.a)
+    far = ownership.ver + (1 << 46)
     for message in (
         m.Register(1, partition, far, STABLE, tie_of(cur, ()), cur, []),
         m.Register(1, partition, 1 << 17, STABLE, 3, cur, []),
         m.Register(1, partition, 1 << 17, COPYING, tie_of(cur, ()), cur, []),
         m.Register(1, 99, 1 << 17, STABLE, tie_of(cur, ()), cur, []),
         m.Register(1, partition, 1 << 17, STABLE, 3, [7], []),
-        m.Promise(1, 99, 1 << 17, *register[:2]),
-        m.Promise(1, -1, 1 << 17, *register[:2]),
-        m.Promise(1, partition, far, *register[:2]),
-        m.Vote(1, partition, register.ver, far, 0),
-        m.Vote(1, partition, register.ver, -5, 0),
+        m.Promise(1, 99, 1 << 17, *ownership[:2]),
+        m.Promise(1, -1, 1 << 17, *ownership[:2]),
+        m.Promise(1, partition, far, *ownership[:2]),
+        m.Vote(1, partition, ownership.ver, far, 0),
+        m.Vote(1, partition, ownership.ver, -5, 0),
         m.Registered(1, partition, far, STABLE, tie_of(cur, ()), cur, [], 0),
     ):
         hand.flying.append((hand.b, hand.a, message))
@@ -959,7 +963,7 @@ def test_invalid_move_messages_are_counted_and_ignored():
         hand.flying.append((hand.b, hand.a, message))
     hand.run(3)
     assert hand.nodes[hand.a].stats["malformed"] == 11
-    assert hand.register(hand.a) == register
+    assert hand.ownership(hand.a) == ownership
     assert hand.nodes[hand.a].elector.ballots.held(partition) == paxos.NOTHING
 
 

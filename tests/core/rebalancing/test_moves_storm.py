@@ -181,15 +181,15 @@ class Storm(Ring):
 
     def at_goal(self, partition: int) -> bool:
         found = {
-            (node.table.registers[partition][:3], node.cluster.goals[partition])
+            (node.table.ownerships[partition][:3], node.cluster.goals[partition])
             for node in self.nodes.values()
         }
-        register = next(iter(self.nodes.values())).table.registers[partition]
+        ownership = next(iter(self.nodes.values())).table.ownerships[partition]
         goal = next(iter(found))[1].owners
         return (
             len(found) == 1
-            and not register.next
-            and sorted(goal or register.cur) == sorted(register.cur)
+            and not ownership.next
+            and sorted(goal or ownership.cur) == sorted(ownership.cur)
         )
 
 

@@ -35,7 +35,7 @@ class Ring(ManualRing):
     def __init__(self, monkeypatch, nodes: int = 6, owners: tuple[str, ...] = OLD, **config):
         super().__init__(nodes, **{"partitions": 1, "exchange_ms": 1_000_000} | config)
         monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
-        self.register = self.nodes["n1"].table.registers[0]
+        self.ownership = self.nodes["n1"].table.ownerships[0]
         self.give(*owners)
         self.sync(*owners)
         real = Replica.drop
@@ -55,13 +55,13 @@ class Ring(ManualRing):
         self, *owners: str, only: tuple[str, ...] = (), partition_ids: tuple[int, ...] = ()
     ) -> None:
         """Tell the nodes that `owners` own the given partitions (default: all)."""
-        self.register = ring.proposal(self.register.round + 1, ring.DONE, owners, ())
+        self.ownership = ring.proposal(self.ownership.round + 1, ring.DONE, owners, ())
         self.teach(*(only or self.nodes), partition_ids=partition_ids)
 
     def teach(self, *names: str, partition_ids: tuple[int, ...] = ()) -> None:
         for name in names:
             for partition in partition_ids or range(self.config.partitions):
-                self.nodes[name].cluster.adopt(partition, self.register)
+                self.nodes[name].cluster.adopt(partition, self.ownership)
 
     def wish(self, name: str, status: int, flags: int = 0, only: tuple[str, ...] = ()) -> None:
         for node in [self.nodes[only_name] for only_name in only] or self.nodes.values():
@@ -158,7 +158,7 @@ def test_remaining_replicas_keep_their_rows(hand):
 
 def test_no_rows_are_offered_while_the_partition_is_moving(hand):
     keys = hand.fill()
-    hand.register = ring.proposal(9, ring.COPYING, NEW, ("n4", "n5", "n2"))
+    hand.ownership = ring.proposal(9, ring.COPYING, NEW, ("n4", "n5", "n2"))
     hand.teach(*hand.names)
     hand.run(60)
     assert hand.holders(keys) == list(OLD)
@@ -342,7 +342,7 @@ def test_holder_learns_a_newer_register_from_a_refusal(hand):
         hand.nodes[name].cluster.adopt(0, later)
     hand.run(60)
     assert hand.count(m.Refused) >= 3
-    assert hand.nodes["n1"].table.registers[0] == later
+    assert hand.nodes["n1"].table.ownerships[0] == later
     assert hand.holders(keys) == list(NEW)
 
 
@@ -528,7 +528,7 @@ def test_offer_from_an_unknown_node_is_ignored(hand):
         (
             "somebody",
             "n1",
-            m.Offer(7, 1000, 0, *hand.register[:2], [], [[hand.storage_key(), b"x"]], 0, 0, []),
+            m.Offer(7, 1000, 0, *hand.ownership[:2], [], [[hand.storage_key(), b"x"]], 0, 0, []),
         )
     )
     hand.run(3)

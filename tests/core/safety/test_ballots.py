@@ -148,7 +148,7 @@ class Model:
         names = "abcdefgh"
         self.base = stable(tuple(names[:n]))
         self.names = names[: n + 3]
-        self.registers = dict.fromkeys(self.names, self.base)
+        self.ownerships = dict.fromkeys(self.names, self.base)
         self.held = dict.fromkeys(self.names, NOTHING)
         self.bag: list[tuple] = []
         self.processes: list[dict] = []
@@ -156,46 +156,46 @@ class Model:
         self.exists: set[Ownership] = {self.base}
         self.switched: dict[int, int] = {}  # epoch -> version
 
-    def adopt(self, name: str, register: Ownership) -> None:
-        if register[:3] > self.registers[name][:3]:
-            self.registers[name] = register
+    def adopt(self, name: str, ownership: Ownership) -> None:
+        if ownership[:3] > self.ownerships[name][:3]:
+            self.ownerships[name] = ownership
 
-    def create(self, name: str, base: Ownership, register: Ownership) -> None:
-        if register not in self.exists:
-            self.exists.add(register)
+    def create(self, name: str, base: Ownership, ownership: Ownership) -> None:
+        if ownership not in self.exists:
+            self.exists.add(ownership)
             # The successor of a finished register belongs to the next epoch.
             epoch = self.epoch[base.ver] + (base.phase == DONE)
-            if register.ver != base.ver:
-                self.epoch.setdefault(register.ver, epoch)
-            if register.phase == SWITCHED:
-                other = self.switched.setdefault(self.epoch[register.ver], register.ver)
-                if other != register.ver:
+            if ownership.ver != base.ver:
+                self.epoch.setdefault(ownership.ver, epoch)
+            if ownership.phase == SWITCHED:
+                other = self.switched.setdefault(self.epoch[ownership.ver], ownership.ver)
+                if other != ownership.ver:
                     raise Broken("V1: two versions of one stable register have switched")
             for epoch, winner in self.switched.items():
                 if any(self.epoch[r.ver] == epoch and r.ver > winner for r in self.exists):
                     raise Broken("V1: a higher version competes with the one that has switched")
-        self.adopt(name, register)
+        self.adopt(name, ownership)
 
     # A process is one node's proposal or drive of a move. It may die at random.
 
     def begin(self) -> None:
         me = self.rng.choice(self.names)
-        register = self.registers[me]
-        if register.phase == SWITCHED or (register.phase == COPYING and self.rng.random() < 0.6):
-            process = {"kind": "drive", "me": me, "register": register, "stage": "confirm"}
-            process |= {"yes": set(), "asked": register.cur}
-            self.send(process, ("register", register))
+        ownership = self.ownerships[me]
+        if ownership.phase == SWITCHED or (ownership.phase == COPYING and self.rng.random() < 0.6):
+            process = {"kind": "drive", "me": me, "register": ownership, "stage": "confirm"}
+            process |= {"yes": set(), "asked": ownership.cur}
+            self.send(process, ("register", ownership))
         else:
-            gainer = self.rng.choice([n for n in self.names if n not in register.cur])
-            nxt = (gainer, *register.cur[1:]) if self.rng.random() < 0.8 else ()
-            if not nxt and register.phase != COPYING:
+            gainer = self.rng.choice([n for n in self.names if n not in ownership.cur])
+            nxt = (gainer, *ownership.cur[1:]) if self.rng.random() < 0.8 else ()
+            if not nxt and ownership.phase != COPYING:
                 return
-            seen = max(self.held[me].promised >> ring.BALLOT_BITS, register.round)
+            seen = max(self.held[me].promised >> ring.BALLOT_BITS, ownership.round)
             phase = COPYING if nxt else STABLE
-            target = ring.proposal(seen + self.rng.randint(1, 2), phase, register.cur, nxt)
-            attempt = Attempt(register, target)
-            process = {"kind": "attempt", "me": me, "attempt": attempt, "asked": register.cur}
-            self.send(process, ("promise", target.ver, *register[:2]))
+            target = ring.proposal(seen + self.rng.randint(1, 2), phase, ownership.cur, nxt)
+            attempt = Attempt(ownership, target)
+            process = {"kind": "attempt", "me": me, "attempt": attempt, "asked": ownership.cur}
+            self.send(process, ("promise", target.ver, *ownership[:2]))
         self.processes.append(process)
 
     def send(self, process: dict, message: tuple) -> None:
@@ -208,7 +208,7 @@ class Model:
             self.begin()
         elif chance < 0.16:  # gossip
             one, other = self.rng.sample(self.names, 2)
-            self.adopt(one, self.registers[other])
+            self.adopt(one, self.ownerships[other])
         else:
             at = self.rng.randrange(len(self.bag))
             fate = self.rng.random()
@@ -224,12 +224,12 @@ class Model:
         kind, *fields = message
         if kind == "register":
             self.adopt(receiver, fields[0])
-            held = self.registers[receiver]
+            held = self.ownerships[receiver]
             self.bag.append(
                 (process["me"], process, ("known", receiver, held, self.held[receiver].promised))
             )
         elif kind == "promise":
-            code, held = paxos.on_promise(self.held[receiver], self.registers[receiver], *fields)
+            code, held = paxos.on_promise(self.held[receiver], self.ownerships[receiver], *fields)
             self.held[receiver] = held
             vote = (held.ballot, held.kill) if held.about == fields[1] else (0, 0)
             self.bag.append((process["me"], process, ("promised", receiver, code, vote)))
@@ -237,7 +237,7 @@ class Model:
             mine = self.held[receiver]
             if self.without == "V2":  # the replica forgets its promise
                 mine = NOTHING if self.rng.random() < 0.3 else mine
-            code, self.held[receiver] = paxos.on_vote(mine, self.registers[receiver], *fields)
+            code, self.held[receiver] = paxos.on_vote(mine, self.ownerships[receiver], *fields)
             self.bag.append((process["me"], process, ("voted", receiver, code)))
         elif process["kind"] == "attempt":
             self.answered(process, message)
@@ -265,23 +265,23 @@ class Model:
             self.create(process["me"], attempt.base, attempt.result())
 
     def driven(self, process: dict, message: tuple) -> None:
-        register: Ownership = process["register"]
+        ownership: Ownership = process["register"]
         kind, name, what, *rest = message
         if kind == "known" and process["stage"] == "confirm":
-            counts = register.phase == SWITCHED or rest[0] <= register.ver or self.without == "V6"
-            if what[:2] != register[:2] or not counts:
+            counts = ownership.phase == SWITCHED or rest[0] <= ownership.ver or self.without == "V6"
+            if what[:2] != ownership[:2] or not counts:
                 return
         elif kind != "voted" or process["stage"] != "votes" or what != YES:
             return
         process["yes"].add(name)
-        if len(process["yes"]) < paxos.move_quorum(self.config, register.cur, nobody):
+        if len(process["yes"]) < paxos.move_quorum(self.config, ownership.cur, nobody):
             return
-        if register.phase == SWITCHED or process["stage"] == "votes" or self.without == "V3":
+        if ownership.phase == SWITCHED or process["stage"] == "votes" or self.without == "V3":
             process["dead"] = True
-            self.create(process["me"], register, ring.advanced(register))
+            self.create(process["me"], ownership, ring.advanced(ownership))
         else:
             process["stage"], process["yes"] = "votes", set()
-            self.send(process, ("vote", register.ver, register.ver, 0))
+            self.send(process, ("vote", ownership.ver, ownership.ver, 0))
 
 
 def search(seeds: range, without: str = "", steps: int = 700, n: int = 3) -> tuple[int, int]:

@@ -182,8 +182,8 @@ def test_late_tombstone_does_not_delete_a_recreated_key():
     assert is_collected(hand)
     hand.put(first, "new")
     src, _, message = late[-1]
-    register = hand.nodes[first].table.registers[hand.partition()]
-    unhinted = replace(message, ver=register.ver, phase=register.phase, home="")
+    ownership = hand.nodes[first].table.ownerships[hand.partition()]
+    unhinted = replace(message, ver=ownership.ver, phase=ownership.phase, home="")
     hand.flying.append((src, away, unhinted))  # delivered long after its deadline
     hand.run(20)
     hand.settle()

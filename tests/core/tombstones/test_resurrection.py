@@ -21,12 +21,12 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
     hand.put(a, "v")
     hand.isolate(c)
     hand.run(400)
-    register = ring.proposal(
-        hand.nodes[a].table.registers[hand.partition()].round + 1, DONE, (a, b, d), ()
+    ownership = ring.proposal(
+        hand.nodes[a].table.ownerships[hand.partition()].round + 1, DONE, (a, b, d), ()
     )
     for name in (a, b, d):
         hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
-        hand.nodes[name].cluster.adopt(hand.partition(), register)
+        hand.nodes[name].cluster.adopt(hand.partition(), ownership)
     hand.run(1_000)
     assert hand.values(d) == ["v"]
     delete(hand, via=a)
@@ -54,11 +54,11 @@ def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
     hand.put(a, "v")
     hand.isolate(c)
     hand.run(400)
-    round_ = hand.nodes[a].table.registers[hand.partition()].round
-    register = ring.proposal(round_ + 1, DONE, (a, b, d), ())
+    round_ = hand.nodes[a].table.ownerships[hand.partition()].round
+    ownership = ring.proposal(round_ + 1, DONE, (a, b, d), ())
     for name in (a, b, d):
         hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
-        hand.nodes[name].cluster.adopt(hand.partition(), register)
+        hand.nodes[name].cluster.adopt(hand.partition(), ownership)
     hand.run(1_000)
     delete(hand, via=a)
     hand.run(4_000)
