@@ -55,7 +55,7 @@ def check(message: Any, allowed: Iterable[Any] = messages.KINDS) -> tuple[Any, .
 
 def as_fields(register: Ownership) -> tuple[int, int, int, list[str], list[str]]:
     """Return a partition's ownership record as message fields."""
-    return (*register[:3], list(register.cur), list(register.next))
+    return (*register[:3], list(register.current), list(register.next))
 
 
 def lesson(req: int, partition: int, register: Ownership) -> tuple[Any, ...]:

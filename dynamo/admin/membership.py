@@ -73,9 +73,9 @@ class Membership:
         """Partitions that are not yet on their target replicas."""
         goals = self._goals
         partition_ids = []
-        for partition, (_, phase, cur, _) in enumerate(self._ownerships):
+        for partition, (_, phase, current, _) in enumerate(self._ownerships):
             goal = goals[partition] if partition < len(goals) else ()
-            if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(cur)):
+            if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(current)):
                 partition_ids.append(partition)
         return partition_ids
 
@@ -84,10 +84,10 @@ class Membership:
         gains = loses = 0
         goals = self._goals
         for partition in self.moving:
-            _, _, cur, coming = self._ownerships[partition]
+            _, _, current, coming = self._ownerships[partition]
             goal = (goals[partition] if partition < len(goals) else ()) or coming
-            gains += name in goal and name not in cur
-            loses += name in cur and name not in goal
+            gains += name in goal and name not in current
+            loses += name in current and name not in goal
         return gains, loses
 
     def zone(self, name: str) -> str:

@@ -630,9 +630,11 @@ def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, c
     lines = text.splitlines()
     [at] = [i for i, line in enumerate(lines) if line.startswith("     0  ")]
     signs, marks = lines[at][8:], lines[at + 1][8:]
-    assert signs == "".join(owners[0][1:] for owners in moving.cur)
-    goals = zip(moving.goals, moving.cur, strict=True)
-    assert marks.ljust(64) == "".join("^" if {*goal} != {*cur} else " " for goal, cur in goals)
+    assert signs == "".join(owners[0][1:] for owners in moving.current)
+    goals = zip(moving.goals, moving.current, strict=True)
+    assert marks.ljust(64) == "".join(
+        "^" if {*goal} != {*current} else " " for goal, current in goals
+    )
 
 
 def test_idle_ring_with_zones_is_shown_as_balanced(

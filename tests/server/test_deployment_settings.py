@@ -137,5 +137,5 @@ def test_the_share_of_keys_without_a_read_quorum_when_a_zone_fails(
     zones: str, share: float
 ) -> None:
     table = Table(members(zones), 3, 1024)
-    left = [sum(table.members[x].zone != "a" for x in each.cur) for each in table.ownerships]
+    left = [sum(table.members[x].zone != "a" for x in each.current) for each in table.ownerships]
     assert sum(count < 2 for count in left) / 1024 == share

@@ -46,7 +46,7 @@ class FakeRing:
             for at, (name, zone) in enumerate(nodes.items())
         }
         self.partitions = partitions
-        self.cur = planner.plan([()] * partitions, self.members(), 3)
+        self.current = planner.plan([()] * partitions, self.members(), 3)
         self.goals: list[tuple[str, ...]] = [()] * partitions
         self.staged: list[dict[str, Any]] = []
         self.tasks: list[dict[str, Any]] = []
@@ -65,10 +65,10 @@ class FakeRing:
     # --- the Admin interface ----------------------------------------------------------------------
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
-        owners = {name for names in self.cur for name in names}
+        owners = {name for names in self.current for name in names}
         inside = [n for n, x in self.nodes.items() if x.status in ("in", "leaving") or n in owners]
         members = [Member(n, "127.0.0.1", self.nodes[n].port, 1) for n in inside]
-        ownerships = [Ownership(1, 0, 0, owners, ()) for owners in self.cur]
+        ownerships = [Ownership(1, 0, 0, owners, ()) for owners in self.current]
         names, packed = Table(members, 3, self.partitions, ownerships).packed_owners()
         listed = [[n, "127.0.0.1", self.nodes[n].port] for n in names]
         reply = m.RingIs(1, "shop", 37, 3, self.partitions, 0, 0, listed, packed, [])
@@ -137,10 +137,10 @@ class FakeRing:
 
     def _table(self, name: str) -> dict[str, Any]:
         ownerships = []
-        for cur, goal in zip(self.cur, self.goals, strict=True):
-            moving = bool(goal) and {*goal} != {*cur}
+        for current, goal in zip(self.current, self.goals, strict=True):
+            moving = bool(goal) and {*goal} != {*current}
             ownerships.append(
-                [1, 0, list(cur), []] if not moving else [9, 1, list(cur), list(goal)]
+                [1, 0, list(current), []] if not moving else [9, 1, list(current), list(goal)]
             )
         return {"registers": ownerships, "goals": [list(goal) for goal in self.goals]}
 
@@ -172,7 +172,7 @@ class FakeRing:
 
     def _after(self) -> tuple[dict[str, tuple[str, int]], list[tuple[str, ...]]]:
         members = self.members()
-        table = list(self.cur)
+        table = list(self.current)
         for change in self.staged:
             node = change["node"]
             if change["verb"] in ("leave", "remove", "replace"):
@@ -188,7 +188,7 @@ class FakeRing:
     def _do_plan(self, body: dict[str, Any]) -> dict[str, Any]:
         members, after = self._after()
         moves = sum(
-            name not in now for now, then in zip(self.cur, after, strict=True) for name in then
+            name not in now for now, then in zip(self.current, after, strict=True) for name in then
         )
         nodes = [
             {
@@ -197,14 +197,14 @@ class FakeRing:
                 "weight": members.get(n, ("", self.nodes[n].weight))[1],
                 "status": self.nodes[n].status,
                 "state": self.nodes[n].state,
-                "primary_now": sum(x[0] == n for x in self.cur),
+                "primary_now": sum(x[0] == n for x in self.current),
                 "primary_after": sum(x[0] == n for x in after),
-                "replicas_now": sum(n in x for x in self.cur),
+                "replicas_now": sum(n in x for x in self.current),
                 "replicas_after": sum(n in x for x in after),
             }
             for n in sorted({*members, *self.members()})
         ]
-        partitions = sum({*now} != {*then} for now, then in zip(self.cur, after, strict=True))
+        partitions = sum({*now} != {*then} for now, then in zip(self.current, after, strict=True))
         return {
             "plan": self.plan_id,
             "ring": 37,
@@ -259,8 +259,8 @@ class FakeRing:
     def _advance(self) -> None:
         left = self.step
         for partition, goal in enumerate(self.goals):
-            if goal and {*goal} != {*self.cur[partition]} and left:
-                self.cur[partition] = goal
+            if goal and {*goal} != {*self.current[partition]} and left:
+                self.current[partition] = goal
                 left -= 1
         for task in self.tasks:
             if task["state"] == "running":

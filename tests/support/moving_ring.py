@@ -66,7 +66,7 @@ class Ring(ManualRing):
 
     def is_done(self, *owners: str) -> bool:
         found = [node.table.ownerships[self.partition()] for node in self.nodes.values()]
-        return all(r.phase in (STABLE, DONE) and r.cur == owners for r in found)
+        return all(r.phase in (STABLE, DONE) and r.current == owners for r in found)
 
     def why(self) -> str:
         lines = [

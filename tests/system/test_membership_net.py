@@ -89,10 +89,10 @@ def check_whole(ring: Ring, names: list[str] | None = None) -> None:
     tables = [(x["registers"], x["goals"]) for x in ask(ring, "table").values()]
     assert len(tables) == len(ring.nodes)
     assert all(table == tables[0] for table in tables)
-    for ver, phase, cur, coming in tables[0][0]:
+    for ver, phase, current, coming in tables[0][0]:
         assert (phase in (0, 3), coming) == (True, []), f"version {ver} is still moving"
-        assert len(cur) == len(set(cur)) == 3
-        assert set(cur) <= set(ring.nodes)
+        assert len(current) == len(set(current)) == 3
+        assert set(current) <= set(ring.nodes)
     ring.wait_converged(REST_S)
     assert soon(lambda: not left_over(ring, names or ring.nodes)), left_over(ring, ring.nodes)
     assert ring.status()["hints"] == 0

@@ -358,10 +358,10 @@ class Inspection:
             "arc": partition,
             "ver": ownership.ver,
             "phase": ownership.phase,
-            "owners": list(ownership.cur),
+            "owners": list(ownership.current),
             "fallbacks": self._table.fallbacks(partition, lambda name: True),
-            "owner": self._name in ownership.cur,
-            "synced": self._name in ownership.cur and self._replica.identity.synced(partition),
+            "owner": self._name in ownership.current,
+            "synced": self._name in ownership.current and self._replica.identity.synced(partition),
             "corrupt": corrupt or self._store.get(CORRUPT, storage_key) is not None,
             "row": self._object(storage_key, record[CHECKSUM_BYTES:])
             if record and not corrupt

@@ -78,7 +78,7 @@ class RingView:
             "n": cluster.table.n,
             "partitions": cluster.table.partitions,
             "registers": [
-                (ownership.ver, ownership.phase, ownership.cur, ownership.next)
+                (ownership.ver, ownership.phase, ownership.current, ownership.next)
                 for ownership in cluster.table.ownerships
             ],
             "goals": [goal.owners for goal in cluster.goals],
@@ -131,14 +131,16 @@ class RingView:
         few = 0
         gone: list[str] = []
         for partition in standing.open:
-            cur, goal = (
-                self._cluster.table.ownerships[partition].cur,
+            current, goal = (
+                self._cluster.table.ownerships[partition].current,
                 self._cluster.goals[partition].owners,
             )
-            silent.update(name for name in goal if name not in cur and self._state(name) != UP)
-            if self._too_few(cur):
+            silent.update(name for name in goal if name not in current and self._state(name) != UP)
+            if self._too_few(current):
                 few += 1
-                gone += [n for n in cur if self._cluster.gone(n) and not self._cluster.forced(n)]
+                gone += [
+                    n for n in current if self._cluster.gone(n) and not self._cluster.forced(n)
+                ]
         found = [
             f"{name} is {self._state(name)}: {_counted(count)} waiting for it"
             for name, count in sorted(silent.items())
@@ -162,10 +164,10 @@ class RingView:
             f"dynamo cluster remove {name}"
         )
 
-    def _too_few(self, cur: tuple[str, ...]) -> bool:
-        electors = [name for name in cur if not self._cluster.forced(name)]
+    def _too_few(self, current: tuple[str, ...]) -> bool:
+        electors = [name for name in current if not self._cluster.forced(name)]
         usable = [n for n in electors if not self._cluster.gone(n) and self._state(n) != DOWN]
-        return len(usable) < movers(self._config, cur, self._cluster.forced)
+        return len(usable) < movers(self._config, current, self._cluster.forced)
 
 
 def _counted(count: int) -> str:

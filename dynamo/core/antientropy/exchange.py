@@ -329,8 +329,8 @@ class Exchange:
         other = self.sync_status.learn(sender, ballots)
         for partition in list(other)[:TAUGHT_MAX]:
             ownership = self._table.ownerships[partition]
-            cur, coming = list(ownership.cur), list(ownership.next)
-            lesson = m.Register(next(self._reqs), partition, *ownership[:3], cur, coming)
+            current, next_owners = list(ownership.current), list(ownership.next)
+            lesson = m.Register(next(self._reqs), partition, *ownership[:3], current, next_owners)
             self._outbox.append((sender, lesson))
         return other
 

@@ -60,8 +60,8 @@ class Peer:
 def partners(ownership: Ownership) -> tuple[str, ...]:
     """The nodes that take part in a partition's regular anti-entropy."""
     if ownership.phase == COPYING:
-        return ownership.cur
-    return (*ownership.cur, *(name for name in ownership.next if name not in ownership.cur))
+        return ownership.current
+    return (*ownership.current, *(name for name in ownership.next if name not in ownership.current))
 
 
 class PeerProgress:

@@ -437,15 +437,15 @@ class ClusterState:
         first, held = (FIRST_VER, STABLE), self.table.ownerships[partition]
         if not self._founders or held == received or not held.epoch == received.epoch == first:
             return False
-        if sorted(held.cur) != sorted(received.cur):
+        if sorted(held.current) != sorted(received.current):
             return False
         legacy = legacy_owners(self._founders, self._config.n, self._config.partitions)
         self._founders = ()  # planning is expensive, and once is enough
-        if legacy[partition] not in (held.cur, received.cur):
+        if legacy[partition] not in (held.current, received.current):
             return False
         for other, owners in enumerate(legacy):
             ownership = self.table.ownerships[other]
-            if ownership.epoch == first and sorted(ownership.cur) == sorted(owners):
+            if ownership.epoch == first and sorted(ownership.current) == sorted(owners):
                 self._set(f"r/{other}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
 

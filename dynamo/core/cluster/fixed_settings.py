@@ -51,7 +51,7 @@ def _replication_factor(configured: int, rows: Mapping[bytes, bytes]) -> int:
         for key, value in rows.items()
         if key[:2] in (b"r/", b"g/")
     }
-    owners = {key[2:]: item.cur for key, item in items.items() if key[:1] == b"r"}
+    owners = {key[2:]: item.current for key, item in items.items() if key[:1] == b"r"}
     goals = {key[2:]: item.owners for key, item in items.items() if key[:1] == b"g"}
     replicas = max(map(len, (*owners.values(), *goals.values())), default=0)
     stable = all({*names} == {*owners.get(partition, ())} for partition, names in goals.items())

@@ -251,7 +251,7 @@ def standings(cluster: ClusterState) -> dict[int, Standing]:
 def arrived(cluster: ClusterState, partition: int) -> bool:
     """Return whether a partition is stable on its target owners."""
     ownership, goal = cluster.table.ownerships[partition], cluster.goals[partition]
-    return not ownership.next and (not goal.ver or _matches(ownership.cur, goal.owners))
+    return not ownership.next and (not goal.ver or _matches(ownership.current, goal.owners))
 
 
 def leavers(cluster: ClusterState, number: int) -> list[str]:

@@ -266,18 +266,18 @@ def _task(item: Item) -> Task:
 
 def parse_ownership(item: Iterable[Any]) -> Ownership:
     """Parse an untrusted ownership record. Raises ValueError or TypeError if it is invalid."""
-    ver, phase, tie, cur, coming = item
+    ver, phase, tie, current, next_owners = item
     ownership = Ownership(
         _int(ver, 1),
         _int(phase, ring.STABLE, ring.DONE),
         _int(tie, 0, 1 << 63),
-        _names(cur),
-        _names(coming),
+        _names(current),
+        _names(next_owners),
     )
     moving = ownership.phase in (ring.COPYING, ring.SWITCHED)
-    if not ownership.cur or moving != bool(ownership.next):
+    if not ownership.current or moving != bool(ownership.next):
         raise ValueError("register has no owners, or has next owners without a transfer")
-    if ownership.tie != tie_of(ownership.cur, ownership.next):
+    if ownership.tie != tie_of(ownership.current, ownership.next):
         raise ValueError("tie-breaker does not match the owners")
     # A version must match the hash of its lists. In phase DONE, those lists are no longer known.
     ballot = ownership.ver ^ ownership.tie

@@ -63,9 +63,9 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
             f"the source ring has {len(ownerships)} partitions, but this one has {partitions}: set "
             f"partitions = {len(ownerships)} in every node's configuration file"
         )
-    owners = [(*found.cur, *found.next) for found in ownerships.values()]
+    owners = [(*found.current, *found.next) for found in ownerships.values()]
     owners += [found.owners for found in goals.values()]
-    copies = max(len(found.cur) for found in ownerships.values())
+    copies = max(len(found.current) for found in ownerships.values())
     if copies > n:
         raise Unfit(
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"

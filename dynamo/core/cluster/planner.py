@@ -69,14 +69,14 @@ def plan(table: Table, members: Members, n: int) -> list[Owners]:
     return planned
 
 
-def tie_of(cur: Sequence[str], nxt: Sequence[str]) -> int:
+def tie_of(current: Sequence[str], next_owners: Sequence[str]) -> int:
     """Return a 63-bit hash of two owner lists that is the same on every node.
 
     It orders records that two sides of a network partition wrote under the same version.
     """
     # Lengths come first, so that different pairs of lists never encode to the same bytes.
-    names = [name.encode() for name in (*cur, *nxt)]
-    head = ",".join(map(str, (len(cur), len(nxt), *map(len, names))))
+    names = [name.encode() for name in (*current, *next_owners)]
+    head = ",".join(map(str, (len(current), len(next_owners), *map(len, names))))
     return mmh3.hash64(head.encode() + b";" + b"".join(names), signed=False)[0] >> 1
 
 

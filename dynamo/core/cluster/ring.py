@@ -4,14 +4,14 @@
                         top log2(Q): partition   | leaf    |
 
 The ring has Q equal partitions (Dynamo §6.2, strategy 3). Each has an ownership record `(ver,
-phase, tie, cur, next)` with its current and next owners. Records merge per partition by the
+phase, tie, current, next)` with its current and next owners. Records merge per partition by the
 maximum of `(ver, phase, tie)`, so merge order does not matter.
 
-    phase        reads use   writes need W of      state (see `moves`)
-    0 STABLE     cur         cur
-    1 COPYING    cur         cur and of next       the new owner is copying the data
-    2 SWITCHED   next        cur and of next       the copy is complete
-    3 DONE       cur         cur                   next has become cur; old owners may drop data
+    phase        reads use   writes need W of       state (see `moves`)
+    0 STABLE     current     current
+    1 COPYING    current     current and of next    the new owner is copying the data
+    2 SWITCHED   next        current and of next    the copy is complete
+    3 DONE       current     current                next is current; old owners may drop data
 
 A version is a ballot: a round followed by BALLOT_BITS bits of the hash of the proposed lists.
 Different proposals in a round thus have different versions, and equal proposals share one.
@@ -69,23 +69,23 @@ BALLOT_BITS = 16
 
 
 class Ownership(NamedTuple):
-    """A partition's current (`cur`) and future (`next`, empty when stable) owners."""
+    """A partition's current (`current`) and future (`next`, empty when stable) owners."""
 
     ver: int
     phase: int
     tie: int
-    cur: tuple[str, ...]
+    current: tuple[str, ...]
     next: tuple[str, ...]
 
     @property
     def readers(self) -> tuple[str, ...]:
         """The replicas that serve reads, in order of preference."""
-        return self.next if self.phase == SWITCHED else self.cur
+        return self.next if self.phase == SWITCHED else self.current
 
     @property
     def write_sets(self) -> tuple[tuple[str, ...], ...]:
         """The owner lists in each of which a write needs W acknowledgements."""
-        return (self.cur, self.next) if self.next else (self.cur,)
+        return (self.current, self.next) if self.next else (self.current,)
 
     @property
     def epoch(self) -> tuple[int, int]:
@@ -99,14 +99,16 @@ class Ownership(NamedTuple):
     @property
     def fields(self) -> tuple[int, int, int, list[str], list[str]]:
         """Return the record in wire format."""
-        return *self[:3], list(self.cur), list(self.next)
+        return *self[:3], list(self.current), list(self.next)
 
 
-def proposal(number: int, phase: int, cur: Sequence[str], nxt: Sequence[str]) -> Ownership:
+def proposal(
+    number: int, phase: int, current: Sequence[str], next_owners: Sequence[str]
+) -> Ownership:
     """The ownership record that proposes these lists in round `number`, 1 or above."""
-    tie = planner.tie_of(cur, nxt)
+    tie = planner.tie_of(current, next_owners)
     ver = number << BALLOT_BITS | tie & (1 << BALLOT_BITS) - 1
-    return Ownership(ver, phase, tie, tuple(cur), tuple(nxt))
+    return Ownership(ver, phase, tie, tuple(current), tuple(next_owners))
 
 
 def advanced(ownership: Ownership) -> Ownership:
@@ -166,7 +168,9 @@ def _first_ownerships(
     """
     members = {name: (zone, weight) for name, zone, weight in shape}
     owners = primaries.assign(planner.plan([()] * partitions, members, n), members)
-    return tuple(Ownership(FIRST_VER, STABLE, planner.tie_of(cur, ()), cur, ()) for cur in owners)
+    return tuple(
+        Ownership(FIRST_VER, STABLE, planner.tie_of(current, ()), current, ()) for current in owners
+    )
 
 
 def legacy_owners(founders: Sequence[Member], n: int, partitions: int) -> list[planner.Owners]:
@@ -295,17 +299,17 @@ class Table:
 
     def check(self) -> None:
         for partition, ownership in enumerate(self.ownerships):
-            assert len(set(ownership.cur)) == len(ownership.cur), "R2"
+            assert len(set(ownership.current)) == len(ownership.current), "R2"
             assert len(set(ownership.next)) == len(ownership.next), "R2"
-            assert 1 <= len(ownership.cur) <= self.replicas or not ownership.ver, "R2"
+            assert 1 <= len(ownership.current) <= self.replicas or not ownership.ver, "R2"
             assert bool(ownership.next) == (ownership.phase in (COPYING, SWITCHED)), "phases"
             assert self._readers[partition] == ownership.readers, "R3"
 
 
 def _union(ownership: Ownership) -> tuple[str, ...]:
     if not ownership.next:
-        return ownership.cur
-    return (*ownership.cur, *(name for name in ownership.next if name not in ownership.cur))
+        return ownership.current
+    return (*ownership.current, *(name for name in ownership.next if name not in ownership.current))
 
 
 def _steps(ownership: Ownership) -> int:

@@ -154,4 +154,4 @@ class Dispatch:
         if why:
             raise Rejected(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
-        return completed(properties, request, len(self._table.ownerships[partition].cur))
+        return completed(properties, request, len(self._table.ownerships[partition].current))

@@ -8,7 +8,7 @@ Operations therefore never wait for gossip.
     a at phase 0                    b, c at phase 1, next = b, c, d
       a -> b, c    REPLICATE 0      would bypass d, which has started copying
       b, c -> a    REFUSED 1        a adopts phase 1
-      a -> b, c, d REPLICATE 1      needs W of cur and W of next
+      a -> b, c, d REPLICATE 1      needs W of current and W of next
 
 Quorums of consecutive phases overlap, but those two phases apart may not. Newer epochs are
 therefore rejected too: otherwise a replica at phase 0 could serve phase 2 and then phase 0.

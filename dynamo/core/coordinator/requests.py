@@ -204,7 +204,7 @@ class Operations:
 
 def check_levels(ownership: Ownership, **levels: int) -> None:
     """Reject consistency levels that are invalid or exceed the number of replicas."""
-    owners = max(len(ownership.cur), len(ownership.next))
+    owners = max(len(ownership.current), len(ownership.next))
     for name, requested in levels.items():
         if requested > owners:
             raise Rejected(

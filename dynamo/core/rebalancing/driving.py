@@ -211,10 +211,10 @@ class Driver:
     # --- requests
 
     def _electors(self, ownership: Ownership) -> list[str]:
-        return rules.electors(ownership.cur, self._cluster.forced)
+        return rules.electors(ownership.current, self._cluster.forced)
 
     def _fence(self, ownership: Ownership) -> int:
-        return rules.move_quorum(self._config, ownership.cur, self._cluster.forced)
+        return rules.move_quorum(self._config, ownership.current, self._cluster.forced)
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
         self._seq += 1
@@ -263,10 +263,12 @@ class Driver:
         self._cluster.turn.sync = True
         if ownership.phase in (COPYING, SWITCHED) and rules.gaining(ownership) == self._me:
             return  # the confirm stage sends it later in this step
-        names = dict.fromkeys((*before.cur, *before.next, *ownership.cur, *ownership.next))
+        names = dict.fromkeys((*before.current, *before.next, *ownership.current, *ownership.next))
         goal = self._cluster.goals[partition]
         if goal.ver and ownership.phase == DONE:  # also notify the next step's proposer
-            names.update(dict.fromkeys(rules.step(ownership.cur, goal.owners, self._cluster.gone)))
+            names.update(
+                dict.fromkeys(rules.step(ownership.current, goal.owners, self._cluster.gone))
+            )
         for name in names:
             self._teach(name, partition, ownership)
 
@@ -275,14 +277,16 @@ class Driver:
     def _propose(self, move: Move, wanted: tuple[str, ...] | None = None) -> None:
         """Request promises. `wanted` overrides the task's target replicas."""
         base = move.task.ownership
-        coming = move.task.wanted if wanted is None else wanted
+        next_owners = move.task.wanted if wanted is None else wanted
         seen = max(
             base.round, move.round, self._ballots.held(move.partition).promised >> ring.BALLOT_BITS
         )
-        if sorted(coming) == sorted(base.cur):  # only the order changes, so quorums stay the same
-            target = ring.proposal(seen + 1, STABLE, coming, ())
+        if sorted(next_owners) == sorted(base.current):  # a reordering keeps the quorums
+            target = ring.proposal(seen + 1, STABLE, next_owners, ())
         else:
-            target = ring.proposal(seen + 1, COPYING if coming else STABLE, base.cur, coming)
+            target = ring.proposal(
+                seen + 1, COPYING if next_owners else STABLE, base.current, next_owners
+            )
         move.round = target.round  # two attempts must never share a ballot
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)
@@ -389,7 +393,7 @@ class Driver:
                 self._propose(move, ownership.next)
 
     def _need(self, ownership: Ownership) -> int:
-        return rules.need(self._config, ownership.cur, self._cluster.forced, self._me)
+        return rules.need(self._config, ownership.current, self._cluster.forced, self._me)
 
     def _known(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""

@@ -86,18 +86,18 @@ class Moves:
             return Task("switch", ownership, ()) if self._finishes(partition, ownership) else None
         wanted: tuple[str, ...] = ()
         if goal.ver:
-            wanted = rules.step(ownership.cur, goal.owners, self._cluster.gone)
+            wanted = rules.step(ownership.current, goal.owners, self._cluster.gone)
         if ownership.phase == COPYING and (
             not goal.ver or sorted(wanted) == sorted(ownership.next)
         ):
             mine = (rules.gaining(ownership) or self._leader(ownership.next)) == self._me
             return Task("copy", ownership, ()) if mine else None
         if not wanted and ownership.phase != COPYING:
-            if not goal.ver or goal.owners[0] == ownership.cur[0]:
+            if not goal.ver or goal.owners[0] == ownership.current[0]:
                 return None
             wanted = goal.owners
-        gainer = next((name for name in wanted if name not in ownership.cur), "")
-        if (gainer or self._leader(ownership.cur)) != self._me:
+        gainer = next((name for name in wanted if name not in ownership.current), "")
+        if (gainer or self._leader(ownership.current)) != self._me:
             return None
         return Task("propose", ownership, wanted)
 
@@ -237,11 +237,11 @@ class Moves:
         ownership = move.task.ownership
         wanted = move.task.wanted if move.task.what == "propose" else ownership.next
         copy = self._exchange.copies.of.get(move.partition)
-        gainer = next((name for name in wanted if name not in ownership.cur), "")
+        gainer = next((name for name in wanted if name not in ownership.current), "")
         return {
             "what": move.task.what,
             "arc": move.partition,
-            "from": [name for name in ownership.cur if name not in wanted],
+            "from": [name for name in ownership.current if name not in wanted],
             "to": gainer,
             "phase": ownership.phase,
             "rows": copy.rows if copy is not None else move.rows,
@@ -271,8 +271,8 @@ class Moves:
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
         ownership = move.task.ownership
-        names = rules.electors(ownership.cur, self._cluster.forced)
-        count = rules.move_quorum(self._config, ownership.cur, self._cluster.forced)
+        names = rules.electors(ownership.current, self._cluster.forced)
+        count = rules.move_quorum(self._config, ownership.current, self._cluster.forced)
         silent = [name for name in names if name != self._me and name not in move.heard]
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]
         promised = [name for name in names if move.refusals.get(name) == NO]

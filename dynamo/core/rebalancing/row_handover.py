@@ -116,7 +116,7 @@ class _Orphan:
         self.ownership = ownership
         self.root = root
         self.since_ms = now_ms
-        self.walks = {name: _Walk(partition) for name in ownership.cur}
+        self.walks = {name: _Walk(partition) for name in ownership.current}
         self.why = ""
 
 
@@ -183,7 +183,7 @@ class RowHandover:
         }
         for partition, root in self._trees.roots().items():
             ownership = cluster.table.ownerships[partition]
-            if cluster.name in cluster.table.writers(partition) or not ownership.cur:
+            if cluster.name in cluster.table.writers(partition) or not ownership.current:
                 continue
             known = self._partitions.get(partition)
             if known is None or known.ownership != ownership:

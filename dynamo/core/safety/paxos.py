@@ -46,8 +46,8 @@ Invariants
       could still acknowledge a write under the old record, which the new replica would miss.
 
 Reads need R of either the old or the new replicas, and would be stale if operations two phases
-apart both succeeded. Copying therefore starts when len - W + 1 of `cur` know phase 1, and phase 2
-ends when len - R + 1 know it.
+apart both succeeded. Copying therefore starts when len - W + 1 of `current` know phase 1, and phase
+2 ends when len - R + 1 know it.
 
 Forcibly removed nodes (`forced`) have no vote, which weakens these guarantees. Everything except
 `Ballots` and `Acceptor` is pure.
@@ -85,43 +85,43 @@ Test = Callable[[str], bool]
 # --- voters and quorum sizes
 
 
-def electors(cur: Sequence[str], forced: Test) -> list[str]:
+def electors(current: Sequence[str], forced: Test) -> list[str]:
     """The replicas that vote on a partition's moves."""
-    return [name for name in cur if not forced(name)]
+    return [name for name in current if not forced(name)]
 
 
-def move_quorum(config: Config, cur: Sequence[str], forced: Test) -> int:
-    """The number of votes that overlaps every move, read and write quorum of `cur`."""
-    return min(len(electors(cur, forced)), move_quorum_size(config, len(cur)))
+def move_quorum(config: Config, current: Sequence[str], forced: Test) -> int:
+    """The number of votes that overlaps every move, read and write quorum of `current`."""
+    return min(len(electors(current, forced)), move_quorum_size(config, len(current)))
 
 
-def need(config: Config, cur: Sequence[str], forced: Test, me: str) -> int:
+def need(config: Config, current: Sequence[str], forced: Test, me: str) -> int:
     """How many other replicas a transfer must sync with to overlap every write quorum."""
-    others = [name for name in electors(cur, forced) if name != me]
+    others = [name for name in electors(current, forced) if name != me]
     # A node that is already a replica counts as one of them.
-    return min(len(others), sync_quorum_size(config, len(cur)) - (me in cur))
+    return min(len(others), sync_quorum_size(config, len(current)) - (me in current))
 
 
-def movers(config: Config, cur: Sequence[str], forced: Test) -> int:
+def movers(config: Config, current: Sequence[str], forced: Test) -> int:
     """How many replicas must respond before the partition can move to a new node."""
-    return max(move_quorum(config, cur, forced), need(config, cur, forced, ""))
+    return max(move_quorum(config, current, forced), need(config, current, forced, ""))
 
 
-def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]:
+def step(current: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]:
     """The replica set after one move towards the goal, or () if the goal is reached.
 
     Permanently removed nodes are replaced first, because they leave the partition under-replicated.
     """
-    losers = sorted((name for name in cur if name not in goal), key=lambda name: not gone(name))
-    gainers = [name for name in goal if name not in cur]
+    losers = sorted((name for name in current if name not in goal), key=lambda name: not gone(name))
+    gainers = [name for name in goal if name not in current]
     if not losers and not gainers:
         return ()
     if losers and gainers:
-        after = [gainers[0] if name == losers[0] else name for name in cur]
+        after = [gainers[0] if name == losers[0] else name for name in current]
     elif gainers:
-        after = [*cur, gainers[0]]
+        after = [*current, gainers[0]]
     else:
-        after = [name for name in cur if name != losers[0]]
+        after = [name for name in current if name != losers[0]]
     if sorted(after) == sorted(goal):
         return tuple(goal)
     return tuple(after)
@@ -129,7 +129,7 @@ def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]
 
 def gaining(ownership: Ownership) -> str:
     """The node being added to the replica set, or ""."""
-    return next((name for name in ownership.next if name not in ownership.cur), "")
+    return next((name for name in ownership.next if name not in ownership.current), "")
 
 
 # --- acceptor rules
@@ -269,9 +269,8 @@ class Ballots:
 
     def abstains(self, partition: int) -> bool:
         """Return whether this node must currently abstain for the partition (V7)."""
-        if self._me not in self._cluster.table.ownerships[
-            partition
-        ].cur or not self._replica.identity.counts_toward_r(partition):
+        owners = self._cluster.table.ownerships[partition].current
+        if self._me not in owners or not self._replica.identity.counts_toward_r(partition):
             return True
         return bool(self._unsure[partition]) and self.now_ms < self._new_ms + ABSTAIN_MS
 

@@ -341,7 +341,7 @@ class TombstoneGC:
             return MOVING
         if self._hints.has_pending(partition):
             return HINTED
-        if self._cluster.name in ownership.cur:
+        if self._cluster.name in ownership.current:
             return 0 if self._replica.identity.counts_toward_r(partition) else UNSYNCED
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
@@ -372,7 +372,7 @@ class TombstoneGC:
         rows = self._still(self._cluster.name, number, held)
         if rows:
             self._seq += 1
-            others = [name for name in ownership.cur if name != self._cluster.name]
+            others = [name for name in ownership.current if name != self._cluster.name]
             self._page = _Page(self._seq, partition, proof, rows, others)
             self._go_on(self._page, now_ms)
         if len(lines) < self._config.exchange_rows:
@@ -395,7 +395,7 @@ class TombstoneGC:
             page.erase = True
             page.tries = 0
             page.due_ms = 0
-            page.waiting = dict.fromkeys(x for x in ownership.cur if x != self._cluster.name)
+            page.waiting = dict.fromkeys(x for x in ownership.current if x != self._cluster.name)
             # Purge only unchanged rows. A key deleted again in the meantime has a new tombstone,
             # which no replica has confirmed.
             self._erase(
@@ -458,7 +458,7 @@ class TombstoneGC:
         return (
             ownership.epoch == (ver, phase)
             and not ownership.next
-            and self._cluster.name in ownership.cur
+            and self._cluster.name in ownership.current
             and self._replica.identity.counts_toward_r(partition)
             and not self._hints.has_pending(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
@@ -524,7 +524,7 @@ class TombstoneGC:
     def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""
         gone = self._cluster.gone
-        owners = self._cluster.table.ownerships[partition].cur
+        owners = self._cluster.table.ownerships[partition].current
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 
     def _kept_by(self) -> dict[str, str]:

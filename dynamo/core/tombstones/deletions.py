@@ -135,7 +135,7 @@ class Deletions:
         me, synced = self._cluster.name, self._replica.identity.synced
         bits = bytearray(len(self._replica.identity.synced_partitions))
         for partition, ownership in enumerate(self._cluster.table.ownerships):
-            if me in ownership.cur and synced(partition):
+            if me in ownership.current and synced(partition):
                 bits[partition >> 3] |= 1 << (partition & 7)
         return int.from_bytes(bits, "little")
 
@@ -216,7 +216,7 @@ class Deletions:
         if (message.ver, message.phase) != ownership.epoch:
             refusal = m.Refused(message.req, partition, *ownership.fields)
             self._outbox.append((sender, refusal))
-        elif cluster.name in ownership.cur:
+        elif cluster.name in ownership.current:
             watch = self._watches.get(sender)
             # A lower mark means that the sender's disk is outdated and also missed collections from
             # before its removal.

@@ -96,7 +96,7 @@ class Aside:
     def _is_needed(self, storage_key: bytes, record: bytes) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         partition = partition_of_storage_key(storage_key)
-        owner = self._cluster.name in self._cluster.table.ownerships[partition].cur
+        owner = self._cluster.name in self._cluster.table.ownerships[partition].current
         if owner and not self._replica.identity.counts_toward_r(partition):
             self._waits = True
             return True

@@ -83,7 +83,7 @@ class _Page:
         self.mark = mark
         self.ownership = ownership
         self.keys = keys
-        self.waiting = dict.fromkeys(ownership.cur)
+        self.waiting = dict.fromkeys(ownership.current)
         self.due_ms = 0
         self.knows = False  # some replica has the full history since the removal
         self.found: dict[bytes, _Told] = {}
@@ -170,10 +170,10 @@ class Returning:
     def _may_ask(self, partition: int) -> bool:
         ownership = self._cluster.table.ownerships[partition]
         return (
-            bool(ownership.cur)
+            bool(ownership.current)
             and not ownership.next
             and not self._hints.has_pending(partition)  # hints are converted to rows first
-            and all(self._detector.state(name) == UP for name in ownership.cur)
+            and all(self._detector.state(name) == UP for name in ownership.current)
         )
 
     def _next_page(self) -> _Page | None:

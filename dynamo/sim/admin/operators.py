@@ -252,10 +252,12 @@ class Changes:
         for ownership in census.table.ownerships:
             left = [
                 owner
-                for owner in ownership.cur
+                for owner in ownership.current
                 if census.status(owner) != REMOVED and not hosts[owner].forsaken
             ]
-            if name in ownership.cur and len(left) < movers(config, ownership.cur, census.forced):
+            if name in ownership.current and len(left) < movers(
+                config, ownership.current, census.forced
+            ):
                 return True
         return False
 

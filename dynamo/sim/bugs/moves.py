@@ -149,7 +149,7 @@ def target_derived_again(patcher: Patcher) -> None:
         cluster, stored = self._cluster, self._cluster.goals
         if not any(goal.ver for goal in stored):
             return real(self, partition)
-        now = [ownership.cur for ownership in self._table.ownerships]
+        now = [ownership.current for ownership in self._table.ownerships]
         found = planner.plan(now, cluster.planned(), self._config.n)
         cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
         try:

@@ -181,9 +181,9 @@ class GossipCluster:
         if held.phase in (COPYING, SWITCHED):
             after = advanced(held)
         else:
-            outside = [name for name in sorted(self.talkers) if name not in held.cur]
-            coming = (rng.choice(outside), *held.cur[1:])
-            after = proposal(held.round + 1, COPYING, held.cur, coming)
+            outside = [name for name in sorted(self.talkers) if name not in held.current]
+            coming = (rng.choice(outside), *held.current[1:])
+            after = proposal(held.round + 1, COPYING, held.current, coming)
         for name in names:
             self.talkers[name].cluster.adopt(partition, after)
             self._attend(self.talkers[name])

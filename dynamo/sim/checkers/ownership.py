@@ -63,13 +63,13 @@ class Registers(Checker):
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
-            if new.phase == DONE and before is not None and _alone(host, old.cur):
-                self._switched(host, int(key[2:]), new.ver, old.cur, new.cur)
+            if new.phase == DONE and before is not None and _alone(host, old.current):
+                self._switched(host, int(key[2:]), new.ver, old.current, new.current)
             self._judge_register(host, int(key[2:]), new)
 
     def _judge_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         config = self.world.config
-        for names in (ownership.cur, ownership.next):
+        for names in (ownership.current, ownership.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
                 self.oracle.accuse(
                     "I10",
@@ -77,26 +77,31 @@ class Registers(Checker):
                     f"{host.name} has an invalid register for partition {partition}: {ownership}",
                 )
         if ownership.phase == SWITCHED:
-            self._switched(host, partition, ownership.ver, ownership.cur, ownership.next)
+            self._switched(host, partition, ownership.ver, ownership.current, ownership.next)
         elif ownership.phase == DONE and ownership.ver not in self._chains.get(partition, {}):
             self.oracle.accuse(
                 "I10", b"", f"{host.name}: partition {partition} is done but was never switched"
             )
 
     def _switched(
-        self, host: Host, partition: int, ver: int, cur: tuple[str, ...], coming: tuple[str, ...]
+        self,
+        host: Host,
+        partition: int,
+        ver: int,
+        current: tuple[str, ...],
+        coming: tuple[str, ...],
     ) -> None:
         chain = self._chains.setdefault(partition, {})
         if ver in chain:
             return
         last = max(chain, default=0)
         owners = chain[last] if chain else self.world.census.first[partition]
-        if ver < last or sorted(cur) != sorted(owners):
+        if ver < last or sorted(current) != sorted(owners):
             self.oracle.accuse(
                 "I10",
                 b"",
-                f"{host.name} switches partition {partition} from {cur} to {coming}, but {owners} "
-                f"have owned it since version {last}",
+                f"{host.name} switches partition {partition} from {current} to {coming}, but "
+                f"{owners} have owned it since version {last}",
             )
         chain[ver] = coming
 
@@ -105,7 +110,7 @@ class Registers(Checker):
         for partition, ownership in enumerate(census.table.ownerships):
             if ownership == UNKNOWN:
                 self.oracle.accuse("I10", b"", f"no node knows the owners of partition {partition}")
-            for name in ownership.cur:
+            for name in ownership.current:
                 if census.status(name) not in (IN, LEAVING):
                     self.oracle.accuse(
                         "I11",

@@ -75,9 +75,9 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
     cluster = rosters[inside[0]]
     both = zip(cluster.table.ownerships, cluster.goals, strict=True)
     for partition, (ownership, goal) in enumerate(both):
-        if ownership.next or (goal.ver and sorted(goal.owners) != sorted(ownership.cur)):
+        if ownership.next or (goal.ver and sorted(goal.owners) != sorted(ownership.current)):
             return "I10", f"partition {partition} is at {ownership}, but its goal is {goal.owners}"
-        if goal.ver and goal.owners[0] != ownership.cur[0]:
+        if goal.ver and goal.owners[0] != ownership.current[0]:
             return (
                 "I10",
                 f"partition {partition} is at {ownership}, but {goal.owners[0]} should be first",

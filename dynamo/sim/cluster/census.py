@@ -58,7 +58,9 @@ class Census:
             self.enlist(name)
         self.founders = tuple(self.members)
         self.table = ring.Table(self.members, config.n, config.partitions)
-        self.first = [ownership.cur for ownership in self.table.ownerships]  # the initial owners
+        self.first = [
+            ownership.current for ownership in self.table.ownerships
+        ]  # the initial owners
         self.wishes: dict[str, DesiredStatus] = {}
 
     def enlist(self, name: str) -> None:

@@ -446,8 +446,11 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     task = commit(hand, "n1")["task"]
     gained = [partition for partition, goal in enumerate(cluster.goals) if goal.ver]
     for partition, phase in zip(gained, (ring.COPYING, ring.SWITCHED), strict=False):
-        cur, coming = cluster.table.ownerships[partition].cur, cluster.goals[partition].owners
-        ownership = ring.proposal(1, ring.COPYING, cur, coming)
+        current, coming = (
+            cluster.table.ownerships[partition].current,
+            cluster.goals[partition].owners,
+        )
+        ownership = ring.proposal(1, ring.COPYING, current, coming)
         cluster.adopt(partition, ownership)
         if phase == ring.SWITCHED:
             cluster.adopt(partition, ring.advanced(ownership))
@@ -495,7 +498,7 @@ def arrive(cluster: ClusterState) -> None:
     for partition, goal in enumerate(cluster.goals):
         ownership = cluster.table.ownerships[partition]
         if not goals.arrived(cluster, partition):
-            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
+            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.current, goal.owners)
             cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 
@@ -658,9 +661,9 @@ def advance(side: Side, rng: random.Random) -> None:
     cluster = side.cluster
     for partition, goal in enumerate(cluster.goals):
         ownership = cluster.table.ownerships[partition]
-        if not goal.ver or {*ownership.cur} == {*goal.owners} or rng.random() < 0.5:
+        if not goal.ver or {*ownership.current} == {*goal.owners} or rng.random() < 0.5:
             continue
-        move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
+        move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.current, goal.owners)
         for _ in range(rng.randint(0, 2)):
             move = ring.advanced(move)
         cluster.adopt(partition, move)

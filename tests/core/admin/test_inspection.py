@@ -240,7 +240,7 @@ def test_the_table_shows_registers_and_goals() -> None:
         assert told["registers"][partition] == [
             ownership.ver,
             ownership.phase,
-            list(ownership.cur),
+            list(ownership.current),
             [],
         ]
         assert told["goals"][partition] == list(node.cluster.goals[partition].owners)
@@ -327,8 +327,8 @@ def partitions_gained(cluster: Any, newcomer: str) -> int:
 def arrive(cluster: Any) -> None:
     for partition, goal in enumerate(cluster.goals):
         ownership = cluster.table.ownerships[partition]
-        if goal.ver and {*ownership.cur} != {*goal.owners}:
-            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.cur, goal.owners)
+        if goal.ver and {*ownership.current} != {*goal.owners}:
+            move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.current, goal.owners)
             cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 

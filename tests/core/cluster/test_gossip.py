@@ -459,7 +459,7 @@ def test_removed_node_learns_the_current_partition_owners():
     removed(some)
     cluster = some.cluster("n2")
     for partition, ownership in enumerate(cluster.table.ownerships):
-        owners = tuple(name for name in ownership.cur if name != "n1")
+        owners = tuple(name for name in ownership.current if name != "n1")
         cluster.adopt(partition, ring.proposal(1, ring.STABLE, owners, ()))
     some.run(300)
     some.start("n1", run=100)

@@ -340,8 +340,8 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
     assert node.detector.state("n2") == DOWN
     assert node.detector.peers_not_up == 1
     for partition, ownership in enumerate(node.table.ownerships):
-        cur = tuple(name for name in ownership.cur if name != "n2")
-        node.cluster.adopt(partition, ring.proposal(1, 0, cur, ()))
+        current = tuple(name for name in ownership.current if name != "n2")
+        node.cluster.adopt(partition, ring.proposal(1, 0, current, ()))
     hand.run(1)
     assert node.detector.peers_not_up == 0
 

@@ -71,7 +71,7 @@ def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
     table = Table(members(4), 3, 8)
     old = table.ownerships[5]
-    new = Ownership(2, 1, 9, old.cur, ("n0", "n1", "n3"))
+    new = Ownership(2, 1, 9, old.current, ("n0", "n1", "n3"))
     assert table.adopt(5, new)
     assert table.version == 2
     for lower in (old, new, new._replace(tie=8), new._replace(phase=0, tie=99)):

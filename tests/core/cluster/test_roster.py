@@ -42,11 +42,11 @@ owners = st.lists(names, min_size=1, max_size=3, unique=True).map(tuple)
 
 @st.composite
 def ownerships(draw) -> ring.Ownership:
-    cur, coming = draw(owners), draw(owners)
+    current, coming = draw(owners), draw(owners)
     phase = draw(st.sampled_from([ring.STABLE, ring.COPYING, ring.SWITCHED, ring.DONE]))
     if phase == ring.STABLE:
-        return ring.proposal(draw(counters), phase, cur, ())
-    ownership = ring.proposal(draw(counters), ring.COPYING, cur, coming)
+        return ring.proposal(draw(counters), phase, current, ())
+    ownership = ring.proposal(draw(counters), ring.COPYING, current, coming)
     for _ in range(phase - ring.COPYING):
         ownership = ring.advanced(ownership)
     return ownership
@@ -237,8 +237,8 @@ BAD = [
     ("t/5", (0, 1, [["x" * 200] * 8] * 200, [])),
     ("r/8", GOOD), ("r/-1", GOOD), ("r/07", GOOD), ("r/x", GOOD), ("r/" + "1" * 5000, GOOD),
     ("r/1", GOOD._replace(tie=GOOD.tie ^ 1)), ("r/1", GOOD._replace(ver=GOOD.ver ^ 1)),
-    ("r/1", GOOD._replace(phase=ring.STABLE)), ("r/1", GOOD._replace(cur=())),
-    ("r/1", GOOD._replace(cur=("n1", "n1"))), ("r/1", GOOD._replace(next=("n1", ["n4"]))),
+    ("r/1", GOOD._replace(phase=ring.STABLE)), ("r/1", GOOD._replace(current=())),
+    ("r/1", GOOD._replace(current=("n1", "n1"))), ("r/1", GOOD._replace(next=("n1", ["n4"]))),
     ("r/1", ring.proposal(1, ring.STABLE, ("n1", "n2", "n3", "n4"), ())),
     ("r/1", ring.proposal(it.JUMP_MAX + 1, ring.STABLE, ("n1",), ())),
     ("g/1", (1, 1, ["n1"])), ("g/1", (1, tie_of((), ()), [])),

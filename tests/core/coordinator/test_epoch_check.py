@@ -44,9 +44,9 @@ class Still(ManualRing):
         self.plan(self.owners(), (self.a, self.b, self.d))
         self.sent.clear()
 
-    def plan(self, cur: tuple[str, ...], coming: tuple[str, ...], number: int = 1) -> None:
+    def plan(self, current: tuple[str, ...], coming: tuple[str, ...], number: int = 1) -> None:
         self.r0 = next(iter(self.nodes.values())).table.ownerships[self.partition()]
-        self.r1 = ring.proposal(number, COPYING, cur, coming)
+        self.r1 = ring.proposal(number, COPYING, current, coming)
         self.r2 = ring.advanced(self.r1)
         self.r3 = ring.advanced(self.r2)
         self.phases = (self.r0, self.r1, self.r2, self.r3)
@@ -215,7 +215,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
             assert all(not isinstance(answer, m.Refused) for answer in answers)
         else:
             theirs = hand.phases[there]
-            fields = (*theirs[:3], list(theirs.cur), list(theirs.next))
+            fields = (*theirs[:3], list(theirs.current), list(theirs.next))
             assert answers == [m.Refused(7, hand.partition(), *fields)]
     assert bool(hand.values(hand.b)) == (here == there)
     assert bool(hand.hints(hand.b)) == (here == there)
@@ -287,18 +287,18 @@ def test_invalid_register_in_a_refusal_is_rejected():
     """G3: a register corrupted in transit must not move a partition."""
     hand = Still()
     partition = hand.partition()
-    far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.cur, hand.r1.next).ver
-    cur, coming = list(hand.r1.cur), list(hand.r1.next)
+    far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.current, hand.r1.next).ver
+    current, coming = list(hand.r1.current), list(hand.r1.next)
     bad = [
-        (partition, hand.r1.ver, 1, hand.r1.tie ^ 1, cur, coming),
-        (partition, hand.r1.ver, 0, hand.r1.tie, cur, coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie ^ 1, current, coming),
+        (partition, hand.r1.ver, 0, hand.r1.tie, current, coming),
         (partition, hand.r1.ver, 1, hand.r1.tie, [], coming),
-        (partition, hand.r1.ver, 1, hand.r1.tie, [*cur[:2], cur[0]], coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie, [*current[:2], current[0]], coming),
         (partition, hand.r1.ver, 1, hand.r1.tie, [1, 2, 3], coming),
-        (partition, hand.r1.ver, 9, hand.r1.tie, cur, coming),
-        (partition, -5, 1, hand.r1.tie, cur, coming),
-        (partition, far, 1, hand.r1.tie, cur, coming),
-        (99, hand.r1.ver, 1, hand.r1.tie, cur, coming),
+        (partition, hand.r1.ver, 9, hand.r1.tie, current, coming),
+        (partition, -5, 1, hand.r1.tie, current, coming),
+        (partition, far, 1, hand.r1.tie, current, coming),
+        (99, hand.r1.ver, 1, hand.r1.tie, current, coming),
         (-1, 0, 0, 0, [], []),
         (99, 0, 0, 0, [], []),
     ]
@@ -307,7 +307,7 @@ def test_invalid_register_in_a_refusal_is_rejected():
         hand.ask(hand.a, m.Refused(7, *fields), hand.b)
     assert node.stats["malformed"] == len(bad)
     assert hand.ownership(hand.a) == hand.r0
-    hand.ask(hand.a, m.Refused(7, partition, *hand.r1[:3], cur, coming), hand.b)
+    hand.ask(hand.a, m.Refused(7, partition, *hand.r1[:3], current, coming), hand.b)
     assert hand.ownership(hand.a) == hand.r1, "an unsolicited valid register is adopted"
 
 
@@ -317,7 +317,8 @@ def test_adopted_register_is_synced_to_disk_before_responding():
     real = store.commit
     store.commit = lambda sync=False: (synced.append(sync), real(sync=sync))[1]
     hand.ask(
-        hand.a, m.Refused(7, hand.partition(), *hand.r1[:3], list(hand.r1.cur), list(hand.r1.next))
+        hand.a,
+        m.Refused(7, hand.partition(), *hand.r1[:3], list(hand.r1.current), list(hand.r1.next)),
     )
     hand.ask(hand.a, m.Ping(1))
     assert synced == [True, False]
@@ -692,7 +693,7 @@ def test_refused_read_restarts_under_the_new_register():
     assert ok(hand.put(hand.b, "v", w=m.ALL))
     hand.nodes[hand.a].table.ownerships[hand.partition()] = hand.r0  # undo the update
     hand.nodes[hand.a].table._readers[hand.partition()] = hand.r0.readers
-    hand.nodes[hand.a].table._writers[hand.partition()] = hand.r0.cur
+    hand.nodes[hand.a].table._writers[hand.partition()] = hand.r0.current
     hand.sent.clear()
     answer = hand.get(hand.a, r=m.ALL)
     assert ok(answer)

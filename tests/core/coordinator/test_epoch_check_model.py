@@ -87,19 +87,19 @@ class Model:
         self.rng = random.Random(seed)
         self.config = Config(n=n, r=r, w=w, partitions=1)
         self.variant = variant
-        cur = tuple(f"n{i}" for i in range(n))
+        current = tuple(f"n{i}" for i in range(n))
         loser = self.rng.randrange(n)
-        coming = tuple("new" if i == loser else name for i, name in enumerate(cur))
-        stable = Ownership(FIRST_VER, STABLE, tie_of(cur, ()), cur, ())
-        self.move = ring.proposal(1, COPYING, cur, coming)  # the driver's current register
+        coming = tuple("new" if i == loser else name for i, name in enumerate(current))
+        stable = Ownership(FIRST_VER, STABLE, tie_of(current, ()), current, ())
+        self.move = ring.proposal(1, COPYING, current, coming)  # the driver's current register
         self.replicas = {
-            name: SimpleNamespace(ownership=stable, number=0) for name in (*cur, "new")
+            name: SimpleNamespace(ownership=stable, number=0) for name in (*current, "new")
         }
         self.replicas["new"].ownership = self.move
         self.known = [stable] * COORDINATORS
         self.confirmed: dict[str, None] = {}
         if variant == "copied at once":
-            self.confirmed = dict.fromkeys(cur)
+            self.confirmed = dict.fromkeys(current)
         self.copied: dict[str, None] = {}
         self.under_way: list[Write | Read] = []
         self.numbers = self.acked = self.stale = self.reads = 0
@@ -160,7 +160,7 @@ class Model:
         """Give a register to a replica. A former replica drops its data immediately."""
         replica = self.replicas[name]
         replica.ownership = max(replica.ownership, ownership)
-        if replica.ownership.phase == DONE and name not in replica.ownership.cur:
+        if replica.ownership.phase == DONE and name not in replica.ownership.current:
             replica.number = 0
 
     def gossip(self) -> None:
@@ -172,11 +172,11 @@ class Model:
     def drive(self) -> None:
         """Let the incoming replica take one step of its move, unless the message is lost."""
         move, config = self.move, self.config
-        cur = self.move.cur
+        current = self.move.current
         if move.phase == DONE or self.rng.random() < 0.25:
             return
-        enough = paxos.move_quorum(config, cur, lambda name: False)
-        name = self.rng.choice(cur)
+        enough = paxos.move_quorum(config, current, lambda name: False)
+        name = self.rng.choice(current)
         if len(self.confirmed) < enough:
             self.tell(name, move)
             if self.replicas[name].ownership[:2] >= move[:2]:
@@ -187,7 +187,7 @@ class Model:
             self.copied[name] = None
             new = self.replicas["new"]
             new.number = max(new.number, self.replicas[name].number)
-            sources = paxos.need(config, cur, lambda name: False, "new")
+            sources = paxos.need(config, current, lambda name: False, "new")
             if len(self.copied) >= (1 if self.variant == "one source" else sources):
                 self.advance()
                 if self.variant == "one step":
@@ -198,7 +198,7 @@ class Model:
         self.move = ring.advanced(self.move)
         self.tell("new", self.move)
         if self.variant == "no wait" and self.move.phase == SWITCHED:
-            self.confirmed = dict.fromkeys(self.move.cur)
+            self.confirmed = dict.fromkeys(self.move.current)
 
 
 def stale_reads(variant: str, levels: tuple[int, int, int], runs: int) -> int:

@@ -45,9 +45,9 @@ def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
     assert isinstance(answer, m.PutOk)
     hand.go(c, d, e)
     hand.run(4_000)
-    cur = hand.ownership(c).cur
-    holders = [name for name in cur if hand.values(name) == ["acked"]]
-    assert len(holders) > len(cur) - quorum(len(cur)), "every read quorum includes a holder"
+    current = hand.ownership(c).current
+    holders = [name for name in current if hand.values(name) == ["acked"]]
+    assert len(holders) > len(current) - quorum(len(current)), "every read quorum includes a holder"
     hand.heal()
     hand.until_done(c, d, e)
     assert [hand.values(name) for name in (c, d, e)] == [["acked"]] * 3

@@ -84,7 +84,7 @@ def test_replicas_are_replaced_one_at_a_time():
         seen.append(node.table.ownerships[hand.partition()])
         assert hand.now < 10_000
     for ownership in seen:
-        assert len({*ownership.next} - {*ownership.cur}) <= 1
+        assert len({*ownership.next} - {*ownership.current}) <= 1
     assert len({ownership.ver for ownership in seen}) == 4
     assert hand.now - paxos.ABSTAIN_MS < 400, "each step begins as the previous one ends"
     hand.check_data()
@@ -129,10 +129,10 @@ def test_concurrent_moves_are_limited_by_transfer_arcs():
     new = "n4"
     node = hand.nodes[new]
     for partition, ownership in enumerate(node.table.ownerships):
-        if new not in ownership.cur:
-            hand.go(new, *ownership.cur[1:], via=new, partition=partition)
+        if new not in ownership.current:
+            hand.go(new, *ownership.current[1:], via=new, partition=partition)
     most = 0
-    while any(new not in ownership.cur for ownership in node.table.ownerships):
+    while any(new not in ownership.current for ownership in node.table.ownerships):
         hand.run(1)
         moving = sum(ownership.phase == COPYING for ownership in node.table.ownerships)
         most = max(most, moving)
@@ -147,14 +147,14 @@ def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
     table = hand.nodes["n1"].table
     from dynamo.core.cluster import planner
 
-    goals = planner.plan([ownership.cur for ownership in table.ownerships], members, 3)
+    goals = planner.plan([ownership.current for ownership in table.ownerships], members, 3)
     for partition, goal in enumerate(goals):
-        if sorted(goal) != sorted(table.ownerships[partition].cur):
+        if sorted(goal) != sorted(table.ownerships[partition].current):
             hand.go(*goal, partition=partition)
     count = hand.tasks
     hand.sent.clear()
     hand.until(
-        lambda: [sorted(r.cur) for r in table.ownerships] == [sorted(g) for g in goals], 1500
+        lambda: [sorted(r.current) for r in table.ownerships] == [sorted(g) for g in goals], 1500
     )
     asked = [msg for _, _, msg in hand.sent if isinstance(msg, m.Roots)]
     assert len(asked) < 2 * count
@@ -306,7 +306,7 @@ def test_aborted_change_restores_the_original_replicas(stage):
     hand.go(*before, via=hand.b)
     hand.until(
         lambda: all(
-            sorted(hand.ownership(n).cur) == sorted(before) and not hand.ownership(n).next
+            sorted(hand.ownership(n).current) == sorted(before) and not hand.ownership(n).next
             for n in hand.names
         )
     )
@@ -331,7 +331,7 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     assert hand.nodes[new].cluster.closed is None
     assert hand.read(hand.a, r=3) == ["v"]
     for partition in range(4):
-        owners = hand.nodes[hand.a].table.ownerships[partition].cur
+        owners = hand.nodes[hand.a].table.ownerships[partition].current
         other = next(name for name in hand.names if name not in (*owners, new))
         hand.go(*(other if name == new else name for name in owners), partition=partition)
     hand.until(lambda: not any(cluster.belongs(new) for cluster in rosters))
@@ -356,7 +356,7 @@ def test_abandoned_higher_promise_does_not_block_a_move():
     )
     assert code == paxos.YES
     hand.until(lambda: hand.ownership(hand.b).phase == DONE)
-    assert hand.ownership(hand.b).cur == (new, hand.b, hand.c)
+    assert hand.ownership(hand.b).current == (new, hand.b, hand.c)
     assert hand.nodes[hand.b].elector.ballots.held(hand.partition()).ballot > ballot
     assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
     hand.start(hand.a)
@@ -381,7 +381,9 @@ def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
     assert hand.c in line["why"]
     for name in (hand.a, hand.c):
         hand.nodes[hand.b].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
-    hand.until(lambda: hand.ownership(hand.b).phase == DONE and new in hand.ownership(hand.b).cur)
+    hand.until(
+        lambda: hand.ownership(hand.b).phase == DONE and new in hand.ownership(hand.b).current
+    )
     assert hand.values(new) == ["v"]
 
 
@@ -465,7 +467,7 @@ def test_move_messages_carry_their_goal():
     hand.settle()
     hand.lose = lost(m.Gossip, m.Buckets, m.Items)
     hand.go(new, other, hand.c, via=other)
-    hand.until(lambda: hand.ownership(new).cur == (new, other, hand.c), 50)
+    hand.until(lambda: hand.ownership(new).current == (new, other, hand.c), 50)
     assert sum(node.stats["moves_begun"] for node in hand.nodes.values()) == 2
     assert hand.nodes[new].cluster.goals[hand.partition()].owners == (new, other, hand.c)
 
@@ -518,7 +520,7 @@ def test_only_the_majority_side_can_move_a_partition():
     hand.run(3000)
     assert hand.ownership(new).phase == STABLE
     hand.go(hand.a, hand.b, other, via=other)
-    hand.until(lambda: hand.ownership(other).cur == (hand.a, hand.b, other))
+    hand.until(lambda: hand.ownership(other).current == (hand.a, hand.b, other))
     hand.settle(500)
     hand.go(new, hand.b, other)
     hand.until_done(new, hand.b, other)
@@ -533,10 +535,10 @@ def test_higher_goal_wins_after_a_network_partition_heals():
     hand.go(hand.a, hand.b, x, via=x)
     hand.go(hand.a, y, hand.c, via=y)
     hand.run(4000)
-    assert hand.ownership(x).cur == (hand.a, hand.b, x), "x's side had a fence quorum"
+    assert hand.ownership(x).current == (hand.a, hand.b, x), "x's side had a fence quorum"
     assert hand.ownership(y).phase == STABLE
     hand.settle(3000)
-    hand.until(lambda: {*hand.ownership(z).cur} == {hand.a, y, hand.c})
+    hand.until(lambda: {*hand.ownership(z).current} == {hand.a, y, hand.c})
     hand.until(lambda: all(not hand.ownership(n).next for n in hand.names))
     hand.check_data()
 
@@ -566,13 +568,14 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     assert max(hand.ownership(name)[:3] for name in hand.names)[1] != STABLE
     hand.until(
         lambda: (
-            {*hand.ownership(new).cur} == {hand.a, hand.b, hand.c} and not hand.ownership(new).next
+            {*hand.ownership(new).current} == {hand.a, hand.b, hand.c}
+            and not hand.ownership(new).next
         )
     )
     hand.check_data()
 
     # Repeat with proposers that need no promises from other nodes.
-    monkeypatch.setattr(paxos, "move_quorum", lambda config, cur, forced: 1)
+    monkeypatch.setattr(paxos, "move_quorum", lambda config, current, forced: 1)
     hand = Ring()
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
@@ -747,7 +750,7 @@ def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
     hand.run(20)
     new = hand.spare[0]
     for partition in range(4):
-        owners = hand.nodes[hand.a].table.ownerships[partition].cur
+        owners = hand.nodes[hand.a].table.ownerships[partition].current
         if new not in owners:
             hand.go(new, *owners[1:], partition=partition)
     hand.until_sent("copy")
@@ -938,21 +941,21 @@ def test_move_tolerates_duplicated_and_late_messages(kind):
 
 def test_invalid_move_messages_are_counted_and_ignored():
     hand = Ring()
-    partition, cur = hand.partition(), list(hand.owners())
+    partition, current = hand.partition(), list(hand.owners())
     ownership = hand.ownership(hand.a)
     far = ownership.ver + (1 << 46)
     for message in (
-        m.Register(1, partition, far, STABLE, tie_of(cur, ()), cur, []),
-        m.Register(1, partition, 1 << 17, STABLE, 3, cur, []),
-        m.Register(1, partition, 1 << 17, COPYING, tie_of(cur, ()), cur, []),
-        m.Register(1, 99, 1 << 17, STABLE, tie_of(cur, ()), cur, []),
+        m.Register(1, partition, far, STABLE, tie_of(current, ()), current, []),
+        m.Register(1, partition, 1 << 17, STABLE, 3, current, []),
+        m.Register(1, partition, 1 << 17, COPYING, tie_of(current, ()), current, []),
+        m.Register(1, 99, 1 << 17, STABLE, tie_of(current, ()), current, []),
         m.Register(1, partition, 1 << 17, STABLE, 3, [7], []),
         m.Promise(1, 99, 1 << 17, *ownership[:2]),
         m.Promise(1, -1, 1 << 17, *ownership[:2]),
         m.Promise(1, partition, far, *ownership[:2]),
         m.Vote(1, partition, ownership.ver, far, 0),
         m.Vote(1, partition, ownership.ver, -5, 0),
-        m.Registered(1, partition, far, STABLE, tie_of(cur, ()), cur, [], 0),
+        m.Registered(1, partition, far, STABLE, tie_of(current, ()), current, [], 0),
     ):
         hand.flying.append((hand.b, hand.a, message))
     for message in (

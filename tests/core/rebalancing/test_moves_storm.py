@@ -189,7 +189,7 @@ class Storm(Ring):
         return (
             len(found) == 1
             and not ownership.next
-            and sorted(goal or ownership.cur) == sorted(ownership.cur)
+            and sorted(goal or ownership.current) == sorted(ownership.current)
         )
 
 

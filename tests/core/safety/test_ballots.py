@@ -21,8 +21,8 @@ from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, Attempt, H
 CUR = ("a", "b", "c")
 
 
-def stable(cur: tuple[str, ...] = CUR, ver: int = 1) -> Ownership:
-    return Ownership(ver, STABLE, planner.tie_of(cur, ()), cur, ())
+def stable(current: tuple[str, ...] = CUR, ver: int = 1) -> Ownership:
+    return Ownership(ver, STABLE, planner.tie_of(current, ()), current, ())
 
 
 def nobody(name: str) -> bool:
@@ -39,14 +39,14 @@ def nobody(name: str) -> bool:
 def test_move_quorums_overlap_every_read_and_write_quorum(n, r, w, fence, need):
     """Invariants V1 and V8, and the fences between phases."""
     config = Config(n=n, r=r, w=w)
-    cur = tuple("abcde"[:n])
-    assert paxos.move_quorum(config, cur, nobody) == fence
+    current = tuple("abcde"[:n])
+    assert paxos.move_quorum(config, current, nobody) == fence
     assert 2 * fence > n
     assert fence + r > n
     assert fence + w > n
-    assert paxos.need(config, cur, nobody, "g") == need
+    assert paxos.need(config, current, nobody, "g") == need
     assert need + w > n
-    assert paxos.need(config, cur, nobody, "a") == need - 1, "a replica counts itself"
+    assert paxos.need(config, current, nobody, "a") == need - 1, "a replica counts itself"
 
 
 def test_force_removed_replicas_are_excluded_from_quorums():
@@ -60,8 +60,8 @@ def test_force_removed_replicas_are_excluded_from_quorums():
 
 
 def test_a_goal_is_reached_one_replica_at_a_time():
-    def way(cur, goal, gone=()):
-        found = [tuple(cur)]
+    def way(current, goal, gone=()):
+        found = [tuple(current)]
         while after := paxos.step(found[-1], goal, gone.__contains__):
             found.append(after)
         for one, other in pairwise(found):
@@ -183,18 +183,18 @@ class Model:
         ownership = self.ownerships[me]
         if ownership.phase == SWITCHED or (ownership.phase == COPYING and self.rng.random() < 0.6):
             process = {"kind": "drive", "me": me, "register": ownership, "stage": "confirm"}
-            process |= {"yes": set(), "asked": ownership.cur}
+            process |= {"yes": set(), "asked": ownership.current}
             self.send(process, ("register", ownership))
         else:
-            gainer = self.rng.choice([n for n in self.names if n not in ownership.cur])
-            nxt = (gainer, *ownership.cur[1:]) if self.rng.random() < 0.8 else ()
+            gainer = self.rng.choice([n for n in self.names if n not in ownership.current])
+            nxt = (gainer, *ownership.current[1:]) if self.rng.random() < 0.8 else ()
             if not nxt and ownership.phase != COPYING:
                 return
             seen = max(self.held[me].promised >> ring.BALLOT_BITS, ownership.round)
             phase = COPYING if nxt else STABLE
-            target = ring.proposal(seen + self.rng.randint(1, 2), phase, ownership.cur, nxt)
+            target = ring.proposal(seen + self.rng.randint(1, 2), phase, ownership.current, nxt)
             attempt = Attempt(ownership, target)
-            process = {"kind": "attempt", "me": me, "attempt": attempt, "asked": ownership.cur}
+            process = {"kind": "attempt", "me": me, "attempt": attempt, "asked": ownership.current}
             self.send(process, ("promise", target.ver, *ownership[:2]))
         self.processes.append(process)
 
@@ -253,7 +253,7 @@ class Model:
             attempt.promised(name, *rest[0])
         else:
             attempt.votes[name] = None
-        if not attempt.enough(paxos.move_quorum(self.config, attempt.base.cur, nobody)):
+        if not attempt.enough(paxos.move_quorum(self.config, attempt.base.current, nobody)):
             return
         needs = attempt.decide()
         if self.without == "V4" and needs:
@@ -274,7 +274,7 @@ class Model:
         elif kind != "voted" or process["stage"] != "votes" or what != YES:
             return
         process["yes"].add(name)
-        if len(process["yes"]) < paxos.move_quorum(self.config, ownership.cur, nobody):
+        if len(process["yes"]) < paxos.move_quorum(self.config, ownership.current, nobody):
             return
         if ownership.phase == SWITCHED or process["stage"] == "votes" or self.without == "V3":
             process["dead"] = True
