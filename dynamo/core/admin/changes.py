@@ -2,9 +2,9 @@
 
 - stage: record a change on all nodes until it is committed or cleared.
 - plan: report the resulting ownership, cost and risks, without changing anything.
-- commit: write the plan's wishes (target membership), goals (target ownership) and task in one
+- commit: write the plan's desired statuses, goals (target ownership) and task in one
   local step. Refused if the plan is out of date.
-- abort: restore the previous wishes and replan from current ownership. Partitions that have moved
+- abort: restore the previous statuses and replan from current ownership. Partitions that have moved
   go back; the others stay.
 - resume: commit an aborted task's changes again.
 - drain: reject client requests until the drain is ended or the node restarts.
@@ -78,8 +78,8 @@ from dynamo.core.cluster.membership_ops import (
     check_beside,
     reuse_name,
     staged,
+    statuses_after,
     verb_of,
-    wishes,
 )
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import partition_range
@@ -260,14 +260,17 @@ class Changes:
         number = next_number(cluster, decision)
         over = sorted({*over, *taken_over(cluster, decision.goals)})
         out = DesiredStatus(0, OUT, 1, 0)
-        held = {name: cluster.wishes.get(name, out) for name in sorted(decision.wishes)}
-        for name, wish in sorted(decision.wishes.items()):
-            cluster.change(f"w/{name}", wish)
+        held = {
+            name: cluster.desired_statuses.get(name, out)
+            for name in sorted(decision.desired_statuses)
+        }
+        for name, desired in sorted(decision.desired_statuses.items()):
+            cluster.change(f"w/{name}", desired)
         for partition, owners in decision.goals.items():
             cluster.change(f"g/{partition}", Goal(number, tie_of(owners, ()), owners))
         entries = [*entries, *over_entries(over)]
         entries.append(signature(decision.members, self._config.n))
-        before = tuple((name, wish.status, wish.weight) for name, wish in held.items())
+        before = tuple((name, desired.status, desired.weight) for name, desired in held.items())
         started_ms = min(max(0, self._turn.wall_ms), COUNTER_MAX)
         cluster.change(f"t/{number}", Task(RUNNING, started_ms, tuple(entries), before))
         cluster.events.append(("ring change", task_id(number), len(decision.partition_ids)))
@@ -311,17 +314,17 @@ class Changes:
         return self._told(undo, decision) | {"task": name, "undo": task_id(undo), "kept": kept}
 
     def _undone(self, task: Task) -> tuple[dict[str, DesiredStatus], list[str]]:
-        """Return the wishes from before a task, and the reasons why some cannot be restored.
+        """Return the desired statuses from before a task, and why some cannot be restored.
 
         A node that has been changed again since the task is left alone.
         """
         cluster = self._cluster
         verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
-        made = wishes(verbs, cluster)
+        made = statuses_after(verbs, cluster)
         undone: dict[str, DesiredStatus] = {}
         kept: list[str] = []
         for name, status, weight in task.before:
-            held, meant = cluster.wishes.get(name), made.get(name)
+            held, meant = cluster.desired_statuses.get(name), made.get(name)
             if held is None or meant is None:
                 continue
             if cluster.gone(name):
@@ -387,7 +390,7 @@ class Changes:
         cluster, me = self._cluster, self._cluster.name
         if cluster.status(me) != LEAVING or not self._is_empty():
             return
-        held = cluster.wishes[me]
+        held = cluster.desired_statuses[me]
         cluster.change(f"w/{me}", held._replace(ver=held.ver + 1, status=LEFT))
         cluster.events.append(("left the ring", me))
         self._cluster.turn.sync = True
@@ -441,7 +444,7 @@ def _digest_of(cluster: ClusterState) -> bytes:
     goals = [goal[:2] for goal in cluster.goals]
     what = (
         goals,
-        sorted(cluster.wishes.items()),
+        sorted(cluster.desired_statuses.items()),
         sorted(cluster.staged.items()),
         sorted(cluster.tasks),
     )

@@ -99,17 +99,25 @@ class Preview:
         cluster, decision = self._cluster, self._decision
         now, then = _shares(decision.before), _shares(decision.owners)
         names = dict.fromkeys(
-            sorted((*cluster.table.names, *decision.members, *decision.wishes, *now[0], *then[0]))
+            sorted(
+                (
+                    *cluster.table.names,
+                    *decision.members,
+                    *decision.desired_statuses,
+                    *now[0],
+                    *then[0],
+                )
+            )
         )
         told: list[reports.PlanNode] = []
         for name in names:
-            wish = decision.wishes.get(name) or cluster.wishes.get(name)
+            desired = decision.desired_statuses.get(name) or cluster.desired_statuses.get(name)
             record = cluster.records.get(name)
             told.append(
                 {
                     "node": name,
                     "zone": record.zone if record else "",
-                    "weight": wish.weight if wish else 1,
+                    "weight": desired.weight if desired else 1,
                     "status": STATUS_NAMES[cluster.status(name)],
                     "state": self._state(name),
                     "primary_now": now[1][name],
@@ -133,8 +141,8 @@ class Preview:
     def _is_gone(self, name: str) -> bool:
         """Return whether the node is permanently out after this commit, even if only SUSPECT
         now."""
-        wish = self._decision.wishes.get(name)
-        return self._cluster.gone(name) or (wish is not None and wish.status == REMOVED)
+        desired = self._decision.desired_statuses.get(name)
+        return self._cluster.gone(name) or (desired is not None and desired.status == REMOVED)
 
     def _moving(self) -> list[tuple[int, tuple[Owners, Owners]]]:
         decision = self._decision
@@ -198,8 +206,10 @@ class Preview:
         ]
 
     def _given_up(self, name: str) -> bool:
-        wish = self._decision.wishes.get(name) or self._cluster.wishes.get(name)
-        return wish is not None and wish.status == REMOVED and bool(wish.flags & FORCED)
+        desired = self._decision.desired_statuses.get(name) or self._cluster.desired_statuses.get(
+            name
+        )
+        return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
 
     def _warnings(self) -> list[str]:
         found = self._crowded()
@@ -237,8 +247,8 @@ class Preview:
         """Describe the data that forced removals may lose; "" if there are none."""
         names = [
             name
-            for name, wish in sorted(self._decision.wishes.items())
-            if wish.status == REMOVED and wish.flags & FORCED
+            for name, desired in sorted(self._decision.desired_statuses.items())
+            if desired.status == REMOVED and desired.flags & FORCED
         ]
         if not names:
             return ""

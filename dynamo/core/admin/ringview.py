@@ -41,10 +41,10 @@ class RingView:
         owners = goals.present(cluster)
         replicas = Counter(name for names in owners for name in names)
         primary = Counter(names[0] for names in owners if names)
-        names = dict.fromkeys(sorted((*cluster.records, *cluster.wishes, *replicas)))
+        names = dict.fromkeys(sorted((*cluster.records, *cluster.desired_statuses, *replicas)))
         told: list[reports.Member] = []
         for name in names:
-            record, wish = cluster.records.get(name), cluster.wishes.get(name)
+            record, desired = cluster.records.get(name), cluster.desired_statuses.get(name)
             applies = cluster.is_applicant(name) and not replicas[name]
             told.append(
                 {
@@ -52,7 +52,7 @@ class RingView:
                     "address": f"{record.host}:{record.client_port}" if record else "",
                     "peer": f"{record.host}:{record.peer_port}" if record else "",
                     "zone": record.zone if record else "",
-                    "weight": wish.weight if wish else 1,
+                    "weight": desired.weight if desired else 1,
                     "status": STATUS_NAMES[cluster.status(name)],
                     "can_rejoin": applies,
                     "state": UP if applies else self._state(name),

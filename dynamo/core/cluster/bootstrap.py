@@ -112,7 +112,7 @@ class Bootstrap:
             return False
         return self._disk not in ring or (
             all(ownership.ver for ownership in cluster.table.ownerships)
-            and all(name in cluster.wishes for name in self._founders)
+            and all(name in cluster.desired_statuses for name in self._founders)
         )
 
     def _agreed(self) -> bool:

@@ -111,7 +111,7 @@ class ClusterState:
         self.me = me
         self.name = me.name
         self.records: dict[str, Record] = {}
-        self.wishes: dict[str, DesiredStatus] = {}
+        self.desired_statuses: dict[str, DesiredStatus] = {}
         self.staged: dict[str, Staged] = {}
         self.keys: dict[str, Key] = {}
         self.keys_seen = 0  # incremented when an access key is created, changed or revoked
@@ -120,7 +120,7 @@ class ClusterState:
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
             "n": self.records,
-            "w": self.wishes,
+            "w": self.desired_statuses,
             "s": self.staged,
             "l": self.lives,
             "c": self.collected,
@@ -163,7 +163,11 @@ class ClusterState:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
         # Bootstrap only if the store has no ring state at all. Partial state means a ring exists.
-        if founders and not self.wishes and self._unknown_partitions == self._config.partitions:
+        if (
+            founders
+            and not self.desired_statuses
+            and self._unknown_partitions == self._config.partitions
+        ):
             self._found(founders)
         for founder in founders:
             # Operators may expect that listing a node joins it.
@@ -264,8 +268,8 @@ class ClusterState:
 
     def status(self, name: str) -> int:
         """OUT, IN, LEAVING, LEFT or REMOVED."""
-        wish = self.wishes.get(name)
-        return OUT if wish is None else wish.status
+        desired = self.desired_statuses.get(name)
+        return OUT if desired is None else desired.status
 
     def gone(self, name: str) -> bool:
         """Return whether a node has left or been removed."""
@@ -273,8 +277,8 @@ class ClusterState:
 
     def generation(self, name: str) -> int:
         """Return how often a node name has been reused."""
-        wish = self.wishes.get(name)
-        return 0 if wish is None else wish.generation
+        desired = self.desired_statuses.get(name)
+        return 0 if desired is None else desired.generation
 
     def is_applicant(self, name: str) -> bool:
         """Return whether a node with an empty disk is running under a departed member's name."""
@@ -293,8 +297,8 @@ class ClusterState:
 
     def forced(self, name: str) -> bool:
         """Return whether a node was force-removed, abandoning its replicas."""
-        wish = self.wishes.get(name)
-        return wish is not None and wish.status == REMOVED and bool(wish.flags & FORCED)
+        desired = self.desired_statuses.get(name)
+        return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
 
     def outlived(self, name: str, boot: int) -> bool:
         """Return whether the ring knows a later boot of a node than the `boot` in its frames.
@@ -318,15 +322,15 @@ class ClusterState:
         record = self.records.get(name)
         if record is None:
             return None
-        wish = self.wishes.get(name)
-        return Member(name, *record[1:4], record.zone, wish.weight if wish else 1)
+        desired = self.desired_statuses.get(name)
+        return Member(name, *record[1:4], record.zone, desired.weight if desired else 1)
 
     def planned(self) -> dict[str, tuple[str, int]]:
         """Return name -> (zone, weight) for the nodes that may be assigned partitions."""
         return {
-            name: (self.records[name].zone if name in self.records else "", wish.weight)
-            for name, wish in sorted(self.wishes.items())
-            if wish.status == IN
+            name: (self.records[name].zone if name in self.records else "", desired.weight)
+            for name, desired in sorted(self.desired_statuses.items())
+            if desired.status == IN
         }
 
     def _settle(self) -> None:
@@ -337,7 +341,11 @@ class ClusterState:
             for name, partition_ids in self._owned.items()
             if partition_ids and self.status(name) == OUT
         )
-        inside = [name for name in sorted({*self.wishes, *self._returning}) if self.belongs(name)]
+        inside = [
+            name
+            for name in sorted({*self.desired_statuses, *self._returning})
+            if self.belongs(name)
+        ]
         self.member_names = frozenset(inside)
         found = [member for member in map(self.member, inside) if member is not None]
         if found != list(self.table.members.values()):

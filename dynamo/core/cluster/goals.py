@@ -35,8 +35,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import ABORTED, IN, LEAVING, DesiredStatus
-from dynamo.core.cluster.membership_ops import Refusal, Verb
-from dynamo.core.cluster.membership_ops import wishes as wishes_of
+from dynamo.core.cluster.membership_ops import Refusal, Verb, statuses_after
 from dynamo.core.cluster.planner import Owners
 from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
@@ -55,7 +54,7 @@ class Decision(NamedTuple):
     """A planned change that is ready to commit."""
 
     id: str  # hash of all operator decisions, in this change and before it
-    wishes: dict[str, DesiredStatus]  # only the changed ones
+    desired_statuses: dict[str, DesiredStatus]  # only the changed ones
     members: dict[str, tuple[str, int]]  # the remaining members: name -> (zone, weight)
     before: list[Owners]  # present owners
     owners: list[Owners]  # target owners
@@ -93,23 +92,25 @@ def wanted(cluster: ClusterState) -> list[Owners]:
 def members_with(
     cluster: ClusterState, changed: Mapping[str, DesiredStatus]
 ) -> dict[str, tuple[str, int]]:
-    """Return name -> (zone, weight) for the members that remain after these wishes apply."""
-    held = {**cluster.wishes, **changed}
+    """Return name -> (zone, weight) for the members that remain after these statuses apply."""
+    held = {**cluster.desired_statuses, **changed}
     return {
-        name: (cluster.records[name].zone if name in cluster.records else "", wish.weight)
-        for name, wish in sorted(held.items())
-        if wish.status == IN
+        name: (cluster.records[name].zone if name in cluster.records else "", desired.weight)
+        for name, desired in sorted(held.items())
+        if desired.status == IN
     }
 
 
 def decide(cluster: ClusterState, config: Config, verbs: Sequence[Verb]) -> Decision:
     """Plan these operations. Raises `Refusal` if no member would remain."""
     renamed = {verb.node: verb.by for verb in verbs if verb.by}
-    return _decide(cluster, config, wishes_of(verbs, cluster), renamed, [v.entry for v in verbs])
+    return _decide(
+        cluster, config, statuses_after(verbs, cluster), renamed, [v.entry for v in verbs]
+    )
 
 
 def restore(cluster: ClusterState, config: Config, undone: dict[str, DesiredStatus]) -> Decision:
-    """Plan a return to these earlier membership wishes."""
+    """Plan a return to these earlier desired statuses."""
     return _decide(cluster, config, undone, {}, [])
 
 
@@ -143,7 +144,7 @@ def _decide(
     # every commit fail during rebalancing.
     basis = [
         old,
-        sorted(cluster.wishes.items()),
+        sorted(cluster.desired_statuses.items()),
         sorted(changed.items()),
         list(entries),
         sorted(members.items()),

@@ -384,9 +384,9 @@ class Gossip:
         # After a network partition, two nodes may each consider the other gone. Notify both.
         mine = "w/" + self._cluster.name
         allowed = [x for x in items if x[0] == "n/" + sender]
-        for wish in [_read("w", item) for key, item in items if key == mine]:
-            if wish is not None and wish.status >= LEFT:
-                allowed.append([mine, wish])
+        for desired in [_read("w", item) for key, item in items if key == mine]:
+            if desired is not None and desired.status >= LEFT:
+                allowed.append([mine, desired])
         self._cluster.take_all(allowed)
         self._check_address(sender, items)
         self.tell(sender)

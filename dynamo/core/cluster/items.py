@@ -50,10 +50,10 @@ PARTITIONS_PER_BUCKET = 32
 OTHERS = 1 << 16  # gossip buckets from here on hold the items that are not per partition
 OTHER_BUCKETS = 16
 
-# Wish.status
+# DesiredStatus.status
 OUT, IN, LEAVING, LEFT, REMOVED = range(5)
 STATUS_NAMES = ("out", "in", "leaving", "left", "removed")
-# Wish.flags
+# DesiredStatus.flags
 FORCED = 1  # its replicas are abandoned and no longer count toward any move quorum
 DISCARD = 2  # its rows are discarded if it returns
 GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
@@ -134,7 +134,7 @@ class Task(NamedTuple):
     state: int
     started_wall_ms: int
     verbs: tuple[tuple[str, ...], ...]
-    before: tuple[tuple[Any, ...], ...]  # (name, status, weight) of each wish that it changed
+    before: tuple[tuple[Any, ...], ...]  # (name, status, weight) of each node that it changed
 
 
 class Goal(NamedTuple):
@@ -226,7 +226,7 @@ def _record(item: Item) -> Record:
     return Record(_int(incarnation), _text(host), *ports, _text(zone, 64))
 
 
-def _wish(item: Item) -> DesiredStatus:
+def _desired_status(item: Item) -> DesiredStatus:
     ver, status, weight, flags = item
     return DesiredStatus(
         _int(ver, 1), _int(status, OUT, REMOVED), _int(weight, 1, 1 << 20), _int(flags)
@@ -328,7 +328,12 @@ def _nothing(item: Any) -> int:
 
 KINDS: dict[str, Kind] = {
     "n": Kind(Record, _record, lambda x: x, lambda x: x.incarnation),
-    "w": Kind(DesiredStatus, _wish, lambda x: (x.generation, x.status >= LEFT, x), lambda x: x.ver),
+    "w": Kind(
+        DesiredStatus,
+        _desired_status,
+        lambda x: (x.generation, x.status >= LEFT, x),
+        lambda x: x.ver,
+    ),
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
     "l": Kind(Boot, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),

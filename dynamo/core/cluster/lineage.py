@@ -58,7 +58,7 @@ class Lineage:
         else:
             origin = PLAIN if self._cluster.confirmed else m.Origin(None, FRESH)
         ring, generation = origin.ring, origin.generation
-        if ring is None and self._cluster.wishes:
+        if ring is None and self._cluster.desired_statuses:
             ring = ()
         if generation == FRESH and has_data:
             generation = self._cluster.generation(context.name)
@@ -80,7 +80,7 @@ class Lineage:
         """Fix the generation when this node becomes a member; stop serving if it is superseded."""
         cluster, name = self._cluster, self._cluster.name
         if self.origin.generation == FRESH:
-            if cluster.confirmed and name in cluster.wishes and cluster.belongs(name):
+            if cluster.confirmed and name in cluster.desired_statuses and cluster.belongs(name):
                 self._save(self.origin.ring, cluster.generation(name))
         elif self.origin.generation < cluster.generation(name) and not self._superseded:
             self._superseded = True

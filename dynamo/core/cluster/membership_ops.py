@@ -137,7 +137,7 @@ def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
     flags = FORCED * bool(body.get("force")) | DISCARD * bool(body.get("discard"))
     if verb not in ("remove", "replace"):
         flags = 0
-    held = cluster.wishes.get(node)
+    held = cluster.desired_statuses.get(node)
     if verb in ("leave", "remove"):
         weight = 0
     elif weight is None or weight == 0:
@@ -161,7 +161,7 @@ def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
 
 
 def _known(cluster: ClusterState) -> dict[str, None]:
-    return dict.fromkeys(sorted((*cluster.records, *cluster.wishes)))
+    return dict.fromkeys(sorted((*cluster.records, *cluster.desired_statuses)))
 
 
 def check(verb: Verb, cluster: ClusterState, state: State | None = None) -> None:
@@ -217,7 +217,7 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
             f"the partitions of the previous {name} are still moving to other nodes",
             "dynamo tasks --wait",
         )
-    cluster.change(f"w/{name}", cluster.wishes[name].reused())
+    cluster.change(f"w/{name}", cluster.desired_statuses[name].reused())
     del cluster.applicants[name]
 
 
@@ -356,8 +356,8 @@ def check_beside(verb: Verb, cluster: ClusterState) -> None:
                 f"{verb.by} already has a staged change ({other.verb})",
                 f"dynamo cluster clear {verb.by}",
             )
-    stay = {**cluster.wishes, **wishes([*others, verb], cluster)}
-    if not any(wish.status == IN for wish in stay.values()):
+    stay = {**cluster.desired_statuses, **statuses_after([*others, verb], cluster)}
+    if not any(desired.status == IN for desired in stay.values()):
         raise Refusal(
             f"{verb.node} is the last member and cannot leave or be removed: to shut down the "
             "ring, stop the node",
@@ -365,12 +365,14 @@ def check_beside(verb: Verb, cluster: ClusterState) -> None:
         )
 
 
-def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, DesiredStatus]:
-    """The wishes that these verbs write."""
+def statuses_after(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, DesiredStatus]:
+    """The desired statuses that these operations write."""
     found: dict[str, DesiredStatus] = {}
     for verb in verbs:
         for name, status, weight, flags in _effects(verb):
-            held = found.get(name) or cluster.wishes.get(name) or DesiredStatus(0, OUT, 1, 0)
+            held = (
+                found.get(name) or cluster.desired_statuses.get(name) or DesiredStatus(0, OUT, 1, 0)
+            )
             found[name] = held.changed(
                 held.status if status is None else status, weight or held.weight, flags
             )
@@ -378,7 +380,7 @@ def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, DesiredSta
 
 
 def _effects(verb: Verb) -> list[tuple[str, int | None, int, int]]:
-    """Return (name, status, weight, flags) for each wish. None and 0 mean unchanged."""
+    """Return (name, status, weight, flags) for each node. None and 0 mean unchanged."""
     if verb.verb == "join":
         return [(verb.node, IN, verb.weight, 0)]
     if verb.verb == "leave":

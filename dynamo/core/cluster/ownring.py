@@ -53,11 +53,11 @@ def settle(
 
 def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:
     """The weight of each node, by name."""
-    return {name: wish.weight for name, wish in _items(rows, "w").items()}
+    return {name: desired.weight for name, desired in _items(rows, "w").items()}
 
 
 def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: int, n: int) -> None:
-    ownerships, goals, wishes = (_items(rows, kind) for kind in "rgw")
+    ownerships, goals, statuses = (_items(rows, kind) for kind in "rgw")
     if len(ownerships) != partitions:
         raise Unfit(
             f"the source ring has {len(ownerships)} partitions, but this one has {partitions}: set "
@@ -71,7 +71,7 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"
         )
     needed = {name for names in owners for name in names}
-    known = needed | {name for name, wish in wishes.items() if wish.status in (IN, LEAVING)}
+    known = needed | {name for name, desired in statuses.items() if desired.status in (IN, LEAVING)}
     given = {member.name for member in members}
     if not needed <= given <= known:
         raise Unfit(

@@ -177,11 +177,11 @@ class Moves:
         A joining node may receive its goals before the desired status that makes it a member.
         """
         self._people = self._cluster.membership_version
-        wishes = self._cluster.wishes
+        statuses = self._cluster.desired_statuses
         standing = (
             self._cluster.confirmed,
             self._table.names,
-            *((name, wishes[name][1:]) for name in sorted(wishes)),
+            *((name, statuses[name][1:]) for name in sorted(statuses)),
         )
         if standing != self._standing:
             self._standing = standing

@@ -172,8 +172,8 @@ class RowHandover:
 
     def _look(self, now_ms: int) -> None:
         cluster = self._cluster
-        wish = cluster.wishes.get(cluster.name)
-        if wish is not None and wish.status == REMOVED and wish.flags & DISCARD:
+        desired = cluster.desired_statuses.get(cluster.name)
+        if desired is not None and desired.status == REMOVED and desired.flags & DISCARD:
             self._discard()
         # A partition whose tree is being rebuilt keeps its handover progress.
         found = {
@@ -397,9 +397,9 @@ class RowHandover:
         self._check_pairs(partition, objs)
         if any(type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES for put_id in message.dead):
             raise Malformed("put ids must be 16 bytes long")
-        wish = cluster.wishes.get(sender)
+        desired = cluster.desired_statuses.get(sender)
         known = cluster.confirmed and not cluster.gone(cluster.name)
-        if wish is None or (wish.status == REMOVED and wish.flags & DISCARD) or not known:
+        if desired is None or (desired.status == REMOVED and desired.flags & DISCARD) or not known:
             self.stats["offers_refused"] += 1  # O5
             return
         latest = collected(cluster, partition)

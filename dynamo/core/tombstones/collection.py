@@ -214,7 +214,9 @@ class TombstoneGC:
     def _members(self) -> list[str]:
         """Return the other members, including leaving ones, since any may hold data (Y3)."""
         cluster = self._cluster
-        return [x for x in sorted(cluster.wishes) if x != cluster.name and not cluster.gone(x)]
+        return [
+            x for x in sorted(cluster.desired_statuses) if x != cluster.name and not cluster.gone(x)
+        ]
 
     def _people(self) -> int:
         names = sorted([self._cluster.name, *self._members()])

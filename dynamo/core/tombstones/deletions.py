@@ -114,8 +114,8 @@ class Deletions:
         self._seen = seen
         removed = {
             name
-            for name, wish in cluster.wishes.items()
-            if wish.status == REMOVED and not wish.flags & DISCARD and name != cluster.name
+            for name, desired in cluster.desired_statuses.items()
+            if desired.status == REMOVED and not desired.flags & DISCARD and name != cluster.name
         }
         held = self._held() if removed else 0
         for name in sorted(removed - self._watches.keys()):

@@ -236,11 +236,11 @@ class Changes:
     def _lost_and_counted(self, name: str, forsaken: bool) -> bool:
         """Whether a node blocks the ring: it is lost but a member, or removed but still needed."""
         census = self._world.census
-        wish = census.wishes.get(name)
-        if wish is None or wish.flags & FORCED:
+        desired = census.wishes.get(name)
+        if desired is None or desired.flags & FORCED:
             return False
         return (forsaken and census.member_names(name)) or (
-            wish.status == REMOVED and self._is_needed(name)
+            desired.status == REMOVED and self._is_needed(name)
         )
 
     def _is_needed(self, name: str) -> bool:

@@ -90,9 +90,9 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
 
     def speak(self: Gossip, now_ms: int) -> None:
         cluster = self._cluster
-        wish = cluster.wishes.get(cluster.name)
-        if wish is not None and wish.status >= LEFT:
-            cluster._set("w/" + cluster.name, wish._replace(ver=wish.ver + 1, status=IN))
+        desired = cluster.desired_statuses.get(cluster.name)
+        if desired is not None and desired.status >= LEFT:
+            cluster._set("w/" + cluster.name, desired._replace(ver=desired.ver + 1, status=IN))
             cluster._settle()
         real(self, now_ms)
 

@@ -118,27 +118,27 @@ class Census:
         news = False
         for partition, ownership in enumerate(node.cluster.table.ownerships):
             news |= self.table.adopt(partition, ownership)
-        for name, wish in node.cluster.wishes.items():
+        for name, desired in node.cluster.desired_statuses.items():
             known = self.wishes.get(name)
-            if known is None or KINDS["w"].order(wish) > KINDS["w"].order(known):
-                self.wishes[name] = wish
+            if known is None or KINDS["w"].order(desired) > KINDS["w"].order(known):
+                self.wishes[name] = desired
                 news = True
         return news
 
     def status(self, name: str) -> int:
         """Return the latest membership status that any node knows for this node."""
-        wish = self.wishes.get(name)
-        return OUT if wish is None else wish.status
+        desired = self.wishes.get(name)
+        return OUT if desired is None else desired.status
 
     def discarded(self, name: str) -> bool:
         """Return whether the node was removed with its data discarded."""
-        wish = self.wishes.get(name)
-        return wish is not None and wish.status == REMOVED and bool(wish.flags & DISCARD)
+        desired = self.wishes.get(name)
+        return desired is not None and desired.status == REMOVED and bool(desired.flags & DISCARD)
 
     def forced(self, name: str) -> bool:
         """Return whether the node was force-removed."""
-        wish = self.wishes.get(name)
-        return wish is not None and wish.status == REMOVED and bool(wish.flags & FORCED)
+        desired = self.wishes.get(name)
+        return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
 
     @property
     def owners(self) -> dict[str, None]:

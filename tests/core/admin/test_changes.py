@@ -231,8 +231,8 @@ def test_a_dead_node_is_replaced_by_removing_it() -> None:
     down(hand, "n2")
     stage(hand, "n1", "replace", "n2", by="n6", force=True, discard=True)
     commit(hand, "n1")
-    wish = hand.nodes["n1"].cluster.wishes["n2"]
-    assert (wish.status, wish.flags) == (REMOVED, 3)
+    desired = hand.nodes["n1"].cluster.desired_statuses["n2"]
+    assert (desired.status, desired.flags) == (REMOVED, 3)
 
 
 def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
@@ -341,7 +341,7 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
     answer = commit(hand, "n1")
     (number,) = cluster.tasks
     assert answer["task"] == goals.task_id(number)
-    assert cluster.wishes["n6"] == DesiredStatus(1, IN, 2, 0)
+    assert cluster.desired_statuses["n6"] == DesiredStatus(1, IN, 2, 0)
     changed = [goal for goal in cluster.goals if goal.ver]
     assert {goal.ver for goal in changed} == {number}
     assert len(changed) == answer["arcs"] < 64, "only changed partitions get a goal"
@@ -426,13 +426,13 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
     task = commit(hand, "n1")["task"]
     told = done(hand, "n1", "abort", task=task)
     assert told["task"] == task
-    assert cluster.wishes["n6"] == DesiredStatus(2, OUT, 1, 0)
+    assert cluster.desired_statuses["n6"] == DesiredStatus(2, OUT, 1, 0)
     assert goals.wanted(cluster) == before
     assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, told["undo"]]
     assert refused(hand, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
     again = done(hand, "n1", "resume", task=task)
     assert again["resumes"] == task
-    assert cluster.wishes["n6"].status == IN
+    assert cluster.desired_statuses["n6"].status == IN
     assert sum("n6" in names for names in goals.wanted(cluster)) == 32
     assert "was not aborted" in refused(hand, "n1", "resume", task=again["task"])[0]
 
@@ -478,8 +478,8 @@ def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
     stage(hand, "n1", "reweight", "n6", weight=3)
     commit(hand, "n1")
     assert done(hand, "n1", "abort", task=task)["kept"] == ["n6 has been changed again since then"]
-    assert cluster.wishes["n6"][1:] == (IN, 3, 0)
-    assert cluster.wishes["n7"][1:] == (OUT, 1, 0)
+    assert cluster.desired_statuses["n6"][1:] == (IN, 3, 0)
+    assert cluster.desired_statuses["n7"][1:] == (OUT, 1, 0)
 
 
 def test_abort_rejects_finished_and_unknown_tasks() -> None:
@@ -633,7 +633,9 @@ def check_wanted(cluster: ClusterState, config: Config) -> None:
 def draw(rng: random.Random, side: Side, fresh: Iterator[str]) -> list[tuple[str, dict[str, Any]]]:
     """Generate one to three membership changes, some of them invalid."""
     cluster, verbs = side.cluster, []
-    inside = [name for name, wish in cluster.wishes.items() if wish.status == IN] or ["n1"]
+    inside = [
+        name for name, desired in cluster.desired_statuses.items() if desired.status == IN
+    ] or ["n1"]
     out = [name for name in cluster.records if cluster.status(name) == OUT]
     for _ in range(rng.randint(1, 3)):
         verb = rng.choice(["join", "join", "leave", "remove", "replace", "reweight"])
@@ -885,7 +887,7 @@ def test_removal_can_be_forced_afterwards() -> None:
     with pytest.raises(Refusal, match="already"):
         side.changes._stage({"verb": "remove", "node": "n4"})
     assert side.commit([("remove", {"node": "n4", "force": True})])
-    assert side.cluster.wishes["n4"].flags == FORCED
+    assert side.cluster.desired_statuses["n4"].flags == FORCED
 
 
 # --- real nodes -----------------------------------------------------------------------------------

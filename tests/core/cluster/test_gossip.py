@@ -105,7 +105,7 @@ def items_message(some: Ring, items, step: int = g.NEWS, heard: int = 0) -> m.Me
     return m.Items(promise(some), 1, heard, step, [list(x) for x in items], [], LEVEL)
 
 
-def wish(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
+def status_item(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
     return ["w/" + name, [ver, status, 1, flags]]
 
 
@@ -147,7 +147,7 @@ def test_gossip_starts_as_soon_as_a_peer_comes_up():
     some = Ring(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
-    some.cluster("n2").take(*wish("n9"))
+    some.cluster("n2").take(*status_item("n9"))
     some.heal()
     some.run(150)
     assert some.same()
@@ -177,7 +177,7 @@ def test_pushed_updates_do_not_confirm_membership():
     some.wipe("n1")
     some.isolate("n1")
     some.start("n1")
-    some.tell("n2", "n1", items_message(some, [wish("n4")]))
+    some.tell("n2", "n1", items_message(some, [status_item("n4")]))
     assert some.cluster("n1").belongs("n4")
     assert not some.cluster("n1").confirmed
 
@@ -323,7 +323,7 @@ def test_state_converges_after_changes_on_both_sides_of_a_network_partition():
     some.heal()
     some.run(600)
     assert some.same()
-    assert some.cluster("n1").wishes["n8"].weight == 2
+    assert some.cluster("n1").desired_statuses["n8"].weight == 2
     assert some.cluster("n4").status("n6") == it.LEAVING
     for node in some.nodes.values():
         node.check_rows()
@@ -364,7 +364,7 @@ def test_wiped_node_at_a_new_address_supersedes_its_old_record():
 
 def test_node_listed_in_its_own_seeds_does_not_gossip_with_itself():
     some = Ring()
-    some.tell("n1", "n1", items_message(some, [wish("n9")]))
+    some.tell("n1", "n1", items_message(some, [status_item("n9")]))
     assert not some.cluster("n1").belongs("n9")
     assert some.nodes["n1"].stats["refused_own_name"] == 1
     some.kill("n1")
@@ -434,7 +434,9 @@ def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
         some.tell("n1", "n2", m.Fetch(seq, 100, some.full(), 1, 0, b""))
     assert some.nodes["n2"].stats["refused_of_strangers"] == refused + 50
     assert not [x for x in some.sent if x[0] == "n2" and isinstance(x[2], (m.Fetched, m.Refused))]
-    told = [x for x in some.spoken("n2", "n1", m.Items) if x.items == [wish("n1", it.REMOVED)]]
+    told = [
+        x for x in some.spoken("n2", "n1", m.Items) if x.items == [status_item("n1", it.REMOVED)]
+    ]
     assert len(told) == 1
 
 
@@ -443,12 +445,12 @@ def test_only_the_address_is_accepted_from_a_removed_node():
     removed(some)
     before = some.cluster("n2").hash
     record = ["n/n1", [9, "10.0.0.7", 6000, 7009, ""]]
-    claims = [wish("n8"), wish("n3", it.REMOVED), wish("n2", it.IN, 9), record]
+    claims = [status_item("n8"), status_item("n3", it.REMOVED), status_item("n2", it.IN, 9), record]
     some.tell("n1", "n2", items_message(some, claims))
     cluster = some.cluster("n2")
     assert not cluster.belongs("n8")
     assert cluster.belongs("n3")
-    assert cluster.wishes["n2"].ver == 1
+    assert cluster.desired_statuses["n2"].ver == 1
     assert cluster.hash != before
     assert cluster.member("n1").peer_port == 7009
 
@@ -575,7 +577,9 @@ def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
     some = Ring(nodes=4)
     bad = ["r/3", [1 << 60, 0, 5, ["n1"], []]]
     some.sent.clear()
-    some.tell("n1", "n2", items_message(some, [bad, wish("n9"), ["w/n3", [1 << 40, 4, 1, 0]]]))
+    some.tell(
+        "n1", "n2", items_message(some, [bad, status_item("n9"), ["w/n3", [1 << 40, 4, 1, 0]]])
+    )
     some.run(250)
     assert some.nodes["n2"].stats["ring_items_refused"] == 2
     assert {some.cluster(name).belongs("n9") for name in some.nodes} == {True}

@@ -88,7 +88,9 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
     known = cluster(store, NEW, "z")
     known.check()
     assert list(known.table.members.values()) == NEW
-    assert known.wishes == {name: DesiredStatus(1, IN, weight, 0) for name, *_, weight in NEW}
+    assert known.desired_statuses == {
+        name: DesiredStatus(1, IN, weight, 0) for name, *_, weight in NEW
+    }
     assert known.peers() == ["n2", "n3"]
     assert known.lives == known.staged == known.tasks == {}
     assert [key.publics for key in known.keys.values()] == [("z" * 40,)]

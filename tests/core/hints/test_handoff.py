@@ -406,7 +406,7 @@ def give(hand: ManualRing, owners: tuple[str, ...], key: str = "k") -> None:
 
 def remove(hand: ManualRing, name: str) -> None:
     for node in hand.nodes.values():
-        ver = node.cluster.wishes[name].ver + 1
+        ver = node.cluster.desired_statuses[name].ver + 1
         node.cluster.change("w/" + name, DesiredStatus(ver, REMOVED, 1, FORCED))
 
 

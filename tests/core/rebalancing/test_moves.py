@@ -323,8 +323,8 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_done(new, hand.b, hand.c)
-    wish = hand.nodes[new].cluster.wishes[new]
-    hand.nodes[hand.b].cluster.change(f"w/{new}", wish._replace(ver=wish.ver + 1, status=OUT))
+    desired = hand.nodes[new].cluster.desired_statuses[new]
+    hand.nodes[hand.b].cluster.change(f"w/{new}", desired._replace(ver=desired.ver + 1, status=OUT))
     hand.run(200)
     rosters = [node.cluster for node in hand.nodes.values()]
     assert all(cluster.belongs(new) and new in cluster.table.members for cluster in rosters)

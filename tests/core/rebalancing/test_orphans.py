@@ -63,9 +63,11 @@ class Ring(ManualRing):
             for partition in partition_ids or range(self.config.partitions):
                 self.nodes[name].cluster.adopt(partition, self.ownership)
 
-    def wish(self, name: str, status: int, flags: int = 0, only: tuple[str, ...] = ()) -> None:
+    def desired_status(
+        self, name: str, status: int, flags: int = 0, only: tuple[str, ...] = ()
+    ) -> None:
         for node in [self.nodes[only_name] for only_name in only] or self.nodes.values():
-            ver = node.cluster.wishes[name].ver + 1
+            ver = node.cluster.desired_statuses[name].ver + 1
             node.cluster.change("w/" + name, DesiredStatus(ver, status, 1, flags))
 
     def run(self, ms: int = 12) -> None:
@@ -470,7 +472,7 @@ def test_removed_node_hands_over_its_rows(hand):
     value = (b"another put.....", 0, 0, 0, b"acknowledged")
     hand.nodes["n1"].replica.merge(0, storage_key, dvv.encode(dvv.put([], {}, b"A" * 12, value)[0]))
     hand.give("n2", "n3", "n4")
-    hand.wish("n1", REMOVED, FORCED)
+    hand.desired_status("n1", REMOVED, FORCED)
     hand.heal()
     hand.run(200)
     assert hand.values("n4", "only here") == ["acknowledged"]
@@ -480,7 +482,7 @@ def test_removed_node_hands_over_its_rows(hand):
 
 def test_removed_node_keeps_its_rows_until_it_is_replaced_in_the_register(hand):
     hand.fill(3)
-    hand.wish("n1", REMOVED, FORCED)
+    hand.desired_status("n1", REMOVED, FORCED)
     hand.run(200)
     assert hand.nodes["n1"].replica.keys == 3
     hand.give("n2", "n3", "n4")
@@ -491,7 +493,7 @@ def test_removed_node_keeps_its_rows_until_it_is_replaced_in_the_register(hand):
 def test_removed_replica_blocks_the_drop_until_replaced(hand):
     keys = hand.fill(3)
     hand.give("n4", "n5", "n6")
-    hand.wish("n6", REMOVED)
+    hand.desired_status("n6", REMOVED)
     hand.run(100)
     assert hand.holders(keys) == [*OLD, "n4", "n5"]
     assert hand.why("n2") == "n6 is out of the ring, and not replaced yet"
@@ -507,14 +509,14 @@ def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
         hand.storage_key("h"), "n6", hand.nodes["n1"].replica.obj(hand.storage_key("v1")), True, 0
     )
     hand.give("n4", "n5", "n6")
-    hand.wish("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
+    hand.desired_status("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
     lost = (m.Replicate, *TELLING)
     hand.lose = lambda src, dst, message: src in ("n2", "n3") or type(message) in lost
     hand.run(60)
     assert hand.count(m.Offer, "n1") >= 3
     assert [len(hand.rows(name)) for name in NEW] == [0, 0, 0]
     assert hand.nodes["n4"].stats["offers_refused"] >= 1
-    hand.wish("n1", REMOVED, DISCARD, only=("n1",))
+    hand.desired_status("n1", REMOVED, DISCARD, only=("n1",))
     hand.run(2)
     assert hand.rows("n1") == {}
     assert hand.hints("n1") == 0
@@ -544,7 +546,7 @@ def test_removed_node_hands_over_its_hints_as_rows(hand):
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
     hand.nodes["n6"].hints.add(hand.storage_key("h"), "n1", obj, True, 0)
     hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
-    hand.wish("n6", REMOVED, FORCED)
+    hand.desired_status("n6", REMOVED, FORCED)
     hand.run(100)
     assert hand.holders(["h"]) == list(OLD)
     assert hand.hints("n6") == 0
@@ -558,7 +560,7 @@ def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     hand.kill("n3")
     hand.run(400)
     hand.nodes["n1"].hints.add_own(hand.storage_key("v1"), "n3", 0)
-    hand.wish("n1", LEAVING)
+    hand.desired_status("n1", LEAVING)
     hand.run(300)
     assert hand.nodes["n1"].cluster.status("n1") == LEAVING
     hand.give("n2", "n3", "n4")
@@ -572,7 +574,7 @@ def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     hand.run(1_500)
     assert hand.nodes["n1"].cluster.status("n1") == LEFT
     assert hand.nodes["n1"].cluster.closed is not None
-    assert hand.nodes["n1"].cluster.wishes["n1"] == DesiredStatus(3, LEFT, 1, 0)
+    assert hand.nodes["n1"].cluster.desired_statuses["n1"] == DesiredStatus(3, LEFT, 1, 0)
 
 
 def test_member_without_partitions_stays_in_the_ring(hand):
