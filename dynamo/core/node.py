@@ -43,7 +43,7 @@ from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from dynamo.core.admin.changes import Changes, Verbs
+from dynamo.core.admin.changes import Changes, Handlers
 from dynamo.core.admin.inspection import Inspection, Views
 from dynamo.core.admin.repair import Repair
 from dynamo.core.antientropy.exchange import Exchange
@@ -225,8 +225,8 @@ class Node:
         self.replica.begin_step(context.started_ms)
         self.gaps = context.add(Gaps(context))
         repair = context.add(Repair(context))
-        verbs: Verbs = {"repair": repair.change, "aside": self.aside.change}
-        self.changes = context.add(Changes(context, verbs))
+        handlers: Handlers = {"repair": repair.change, "aside": self.aside.change}
+        self.changes = context.add(Changes(context, handlers))
         views = Views(
             identity=self._identity,
             gossip=self.gossip.report,

@@ -16,7 +16,7 @@ from dynamo.admin import AdminClient, ProgressReport, Refused, TaskEnded, Unfini
 from dynamo.admin.progress import wait_until
 from dynamo.admin.tasks import task_nodes
 from dynamo.core.cluster.items import FORCED
-from dynamo.core.cluster.membership_ops import Verb
+from dynamo.core.cluster.membership_ops import MembershipOp
 from dynamo.embedded.ring import Ring
 from tests.support.fakering import FakeRing
 
@@ -240,12 +240,12 @@ def test_drain_reports_pending_hints_and_times_out(fake: FakeRing) -> None:
 @pytest.mark.parametrize(
     ("sentence", "nodes"),
     [
-        (Verb("join", "n4", weight=1).sentence(), {"n4": "join"}),
-        (Verb("leave", "n2").sentence(), {"n2": "leave"}),
-        (Verb("remove", "n2", flags=FORCED).sentence(), {"n2": "remove"}),
-        (Verb("reweight", "n2", weight=2).sentence(), {"n2": "reweight"}),
-        (Verb("replace", "n2", "n6").sentence(), {"n6": "join", "n2": "leave"}),
-        (Verb("replace", "n2", "n6", dead=True).sentence(), {"n6": "join", "n2": "remove"}),
+        (MembershipOp("join", "n4", weight=1).sentence(), {"n4": "join"}),
+        (MembershipOp("leave", "n2").sentence(), {"n2": "leave"}),
+        (MembershipOp("remove", "n2", flags=FORCED).sentence(), {"n2": "remove"}),
+        (MembershipOp("reweight", "n2", weight=2).sentence(), {"n2": "reweight"}),
+        (MembershipOp("replace", "n2", "n6").sentence(), {"n6": "join", "n2": "leave"}),
+        (MembershipOp("replace", "n2", "n6", dead=True).sentence(), {"n6": "join", "n2": "remove"}),
         ("n6 takes the places of n2, which leaves", {"n6": "join", "n2": "leave"}),
         ("roll back c3-9f21", {}),
         ("c3-9f21 is taken back", {}),

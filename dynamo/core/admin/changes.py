@@ -71,15 +71,15 @@ from dynamo.core.cluster.items import (
     Task,
 )
 from dynamo.core.cluster.membership_ops import (
+    MembershipOp,
     Refusal,
-    Verb,
-    asked,
-    check,
-    check_beside,
+    check_conflicts,
+    check_op,
+    op_of,
+    requested_op,
     reuse_name,
-    staged,
+    staged_ops,
     statuses_after,
-    verb_of,
 )
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import partition_range
@@ -95,14 +95,14 @@ _encode = msgspec.msgpack.Encoder().encode
 Body = dict[str, Any]
 
 
-Verbs = dict[str, Callable[[Body], object]]
+Handlers = dict[str, Callable[[Body], object]]
 
 
 class Changes:
     """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
-    def __init__(self, context: NodeContext, verbs: Verbs) -> None:
-        """`verbs` holds the handlers that other components provide."""
+    def __init__(self, context: NodeContext, verbs: Handlers) -> None:
+        """`handlers` holds the handlers that other components provide."""
         self._config = context.config
         self._store = context.store
         self._turn = context.turn
@@ -117,7 +117,7 @@ class Changes:
         self._decided = b""  # digest of all ring decisions
         self._steady = 0  # checks since that digest changed
         self._settled = False  # no replanning is needed
-        self.verbs: Verbs = {
+        self.handlers: Handlers = {
             "stage": self._stage,
             "clear": self._clear,
             "plan": self._plan,
@@ -139,16 +139,18 @@ class Changes:
         outbox = self._outbox
         outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(answer))))
 
-    def _answer(self, verb: str, body: bytes) -> object:
+    def _answer(self, command: str, body: bytes) -> object:
         try:
             said = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         except (ValueError, TypeError, RecursionError) as error:
             raise Refusal(f"invalid request body: {error}") from None
-        handler = self.verbs.get(verb)
+        handler = self.handlers.get(command)
         if handler is None:
-            raise Refusal(f"unknown operation {verb!r}: expected one of {', '.join(self.verbs)}")
+            raise Refusal(
+                f"unknown operation {command!r}: expected one of {', '.join(self.handlers)}"
+            )
         closed = self._cluster.closed
-        if closed and verb not in ("drain", "aside") and not self._cluster.draining:
+        if closed and command not in ("drain", "aside") and not self._cluster.draining:
             raise Refusal(closed[1])
         return handler(said)
 
@@ -162,44 +164,44 @@ class Changes:
 
     def _stage(self, body: Body) -> reports.Staged:
         cluster = self._cluster
-        verb = asked(body, cluster, self.state)
-        reuse_name(verb.node if verb.verb == "join" else verb.by, cluster)
-        check(verb, cluster, self.state)
-        check_beside(verb, cluster)
-        self._put_staged(verb.node, verb.verb, verb.parts)
+        op = requested_op(body, cluster, self.state)
+        reuse_name(op.node if op.kind == "join" else op.by, cluster)
+        check_op(op, cluster, self.state)
+        check_conflicts(op, cluster)
+        self._put_staged(op.node, op.kind, op.parts)
         return self._all_staged()
 
     def _clear(self, body: Body) -> reports.Staged:
         name = body.get("node", "")
         if type(name) is not str:
             raise Refusal("the node name must be a string")
-        waiting = [node for node, item in sorted(self._cluster.staged.items()) if item.verb]
+        waiting = [node for node, item in sorted(self._cluster.staged.items()) if item.kind]
         if name and name not in waiting:
             raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
         self._forget([name] if name else waiting)
         return self._all_staged()
 
     def _all_staged(self) -> reports.Staged:
-        return {"staged": [verb.shown() for verb in staged(self._cluster)[0]]}
+        return {"staged": [op.report() for op in staged_ops(self._cluster)[0]]}
 
     def _forget(self, nodes: Iterable[str]) -> None:
         for node in nodes:
             self._put_staged(node, "", ())
 
-    def _put_staged(self, node: str, verb: str, args: tuple[str, ...]) -> None:
+    def _put_staged(self, node: str, kind: str, args: tuple[str, ...]) -> None:
         held = self._cluster.staged.get(node)
-        self._cluster.change(f"s/{node}", Staged(held.ver + 1 if held else 1, verb, args))
+        self._cluster.change(f"s/{node}", Staged(held.ver + 1 if held else 1, kind, args))
         self._cluster.turn.sync = True
 
     # --- plan and commit --------------------------------------------------------------------------
 
-    def _decision(self) -> tuple[list[Verb], list[str], Decision]:
+    def _decision(self) -> tuple[list[MembershipOp], list[str], Decision]:
         """Return the valid staged changes, notes on stale ones, and the resulting decision."""
-        verbs, stale = staged(self._cluster)
-        decision = decide(self._cluster, self._config, verbs)
-        if not verbs and not decision.goals:
+        ops, stale = staged_ops(self._cluster)
+        decision = decide(self._cluster, self._config, ops)
+        if not ops and not decision.goals:
             raise self._nothing_staged(stale)
-        return verbs, stale, decision
+        return ops, stale, decision
 
     def _nothing_staged(self, stale: list[str]) -> Refusal:
         """Build the refusal for an empty plan, pointing to any running task."""
@@ -213,8 +215,8 @@ class Changes:
         return Refusal(f"nothing is staged{why}", "dynamo cluster join NODE")
 
     def _plan(self, body: Body) -> reports.Plan:
-        verbs, stale, decision = self._decision()
-        preview = Preview(self._cluster, self._config, decision, verbs, self.state, self._sample())
+        ops, stale, decision = self._decision()
+        preview = Preview(self._cluster, self._config, decision, ops, self.state, self._sample())
         return preview.told(stale)
 
     def _sample(self) -> Sample:
@@ -231,17 +233,17 @@ class Changes:
         return Sample(partitions, replica.keys / max(1, partitions), size / max(1, rows))
 
     def _commit(self, body: Body) -> reports.Committed:
-        verbs, _, decision = self._decision()
+        ops, _, decision = self._decision()
         if body.get("plan") != decision.id:
             raise Refusal(
                 "the ring has changed since that plan was made: review the new plan",
                 "dynamo cluster plan",
             )
-        for verb in verbs:
-            check(verb, self._cluster, self.state)
-        entries = [verb.entry for verb in verbs] or [(REBALANCE,)]
+        for op in ops:
+            check_op(op, self._cluster, self.state)
+        entries = [op.entry for op in ops] or [(REBALANCE,)]
         number = self._carry_out(decision, entries)
-        self._forget([node for node, item in sorted(self._cluster.staged.items()) if item.verb])
+        self._forget([node for node, item in sorted(self._cluster.staged.items()) if item.kind])
         return self._told(number, decision)
 
     @staticmethod
@@ -319,8 +321,8 @@ class Changes:
         A node that has been changed again since the task is left alone.
         """
         cluster = self._cluster
-        verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
-        made = statuses_after(verbs, cluster)
+        ops = [op for op in map(op_of, task.entries) if op is not None]
+        made = statuses_after(ops, cluster)
         undone: dict[str, DesiredStatus] = {}
         kept: list[str] = []
         for name, status, weight in task.before:
@@ -340,11 +342,11 @@ class Changes:
         name = task_id(number)
         if task.state != ABORTED:
             raise Refusal(f"{name} was not aborted, so there is nothing to resume", "dynamo tasks")
-        verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
-        for verb in verbs:
-            check(verb, self._cluster, self.state)
-        decision = decide(self._cluster, self._config, verbs)
-        again = self._carry_out(decision, [verb.entry for verb in verbs])
+        ops = [op for op in map(op_of, task.entries) if op is not None]
+        for op in ops:
+            check_op(op, self._cluster, self.state)
+        decision = decide(self._cluster, self._config, ops)
+        again = self._carry_out(decision, [op.entry for op in ops])
         return self._told(again, decision) | {"resumes": name}
 
     # --- stopping one node ------------------------------------------------------------------------
@@ -424,7 +426,7 @@ class Changes:
         self._steady += 1
         if self._settled:
             return False
-        return self._steady > (ROUNDS_STAGED if staged(cluster)[0] else ROUNDS)
+        return self._steady > (ROUNDS_STAGED if staged_ops(cluster)[0] else ROUNDS)
 
     def mend(self) -> bool:
         """Replan if concurrent changes conflict, and return whether they did."""

@@ -22,7 +22,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Decision, standings, task_id
 from dynamo.core.cluster.items import FORCED, LEFT, REMOVED, STATUS_NAMES
-from dynamo.core.cluster.membership_ops import State, Verb
+from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
 from dynamo.core.quorum import levels
 from dynamo.core.safety.paxos import movers
@@ -47,14 +47,14 @@ class Preview:
         cluster: ClusterState,
         config: Config,
         decision: Decision,
-        verbs: Sequence[Verb],
-        state: State,
+        ops: Sequence[MembershipOp],
+        state: PeerState,
         sample: Sample,
     ) -> None:
         self._cluster = cluster
         self._config = config
         self._decision = decision
-        self._verbs = verbs
+        self._ops = ops
         self._ask = state
         self._states: dict[str, str] = {}  # cached, because they are looked up per partition
         self._sample = sample
@@ -66,7 +66,7 @@ class Preview:
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
-            "staged": [verb.shown() for verb in self._verbs],
+            "staged": [op.report() for op in self._ops],
             "n": config.n,
             "partitions": config.partitions,
             "moves": decision.moves,

@@ -16,7 +16,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Standing, standings, task_id
 from dynamo.core.cluster.items import STATUS_NAMES, Task
-from dynamo.core.cluster.membership_ops import State, staged, verb_of
+from dynamo.core.cluster.membership_ops import PeerState, op_of, staged_ops
 from dynamo.core.safety.paxos import movers
 
 # For each node that is down, how many of the given partitions still need to sync with it.
@@ -26,7 +26,9 @@ Missed = Callable[[Iterable[int]], dict[str, int]]
 class RingView:
     """Handles the "members", "tasks" and "table" queries."""
 
-    def __init__(self, config: Config, cluster: ClusterState, state: State, missed: Missed) -> None:
+    def __init__(
+        self, config: Config, cluster: ClusterState, state: PeerState, missed: Missed
+    ) -> None:
         self._config = config
         self._cluster = cluster
         self._state = state
@@ -67,7 +69,7 @@ class RingView:
             "stable_hash": f"{cluster.stable_hash:016x}",
             "closed": cluster.closed[1] if cluster.closed else "",
             "members": told,
-            "staged": [verb.shown() for verb in staged(cluster)[0]],
+            "staged": [op.report() for op in staged_ops(cluster)[0]],
         }
 
     def table(self) -> reports.Table:
@@ -100,7 +102,7 @@ class RingView:
             "task": task_id(number),
             "state": standing.state,
             "started_wall_ms": task.started_wall_ms,
-            "changes": [text for text in map(_sentence, task.verbs) if text],
+            "changes": [text for text in map(_sentence, task.entries) if text],
             "arcs": len(standing.partition_ids),
             "arcs_done": len(standing.partition_ids) - len(standing.open),
             "waiting": self._waiting(number, standing) + here,
@@ -182,5 +184,5 @@ def _sentence(entry: tuple[str, ...]) -> str:
         return "replan after concurrent changes"
     if entry[0] == goals.REBALANCE:
         return "rebalance partitions"
-    verb = verb_of(entry)
-    return verb.sentence() if verb else ""
+    op = op_of(entry)
+    return op.describe() if op else ""

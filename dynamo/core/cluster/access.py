@@ -188,7 +188,7 @@ def described(name: str, key: Key) -> reports.AccessKey:
 
 def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
     """Apply "new", "rotate", "revoke" or "revoke old" to a named access key."""
-    name, verb, public = body.get("name"), body.get("do"), body.get("public", "")
+    name, action, public = body.get("name"), body.get("do"), body.get("public", "")
     if type(name) is not str or not NAME.fullmatch(name):
         raise Refusal(
             "the name of an access key must consist of letters, digits, '.', '_' or '-', not "
@@ -200,21 +200,21 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
     held = cluster.keys.get(name)
     publics: tuple[str, ...]
     allow: tuple[Grant, ...]
-    if verb == "new":
+    if action == "new":
         _check_new(cluster, name, held)
         publics, allow = (_unused(cluster, public),), _grants(body.get("allow"))
         _check_name(cluster, name, allow)
     elif held is None or not held.publics:
         raise Refusal(f"{name} has no access key", "dynamo keys list")
-    elif verb == "rotate":
+    elif action == "rotate":
         publics, allow = (_unused(cluster, public), held.publics[0]), held.allow
-    elif verb == "revoke old":
+    elif action == "revoke old":
         publics, allow = held.publics[:1], held.allow
-    elif verb == "revoke":
+    elif action == "revoke":
         _check_last(cluster, name)
         publics, allow = (), ()
     else:
-        raise Refusal(f"unknown access key operation {verb!r}")
+        raise Refusal(f"unknown access key operation {action!r}")
     made = Key(held.ver + 1 if held else 1, publics, allow)
     cluster.change(f"k/{name}", made)
     return described(name, made)

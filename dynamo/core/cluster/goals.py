@@ -35,14 +35,14 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import ABORTED, IN, LEAVING, DesiredStatus
-from dynamo.core.cluster.membership_ops import Refusal, Verb, statuses_after
+from dynamo.core.cluster.membership_ops import MembershipOp, Refusal, statuses_after
 from dynamo.core.cluster.planner import Owners
 from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
 
 _encode = msgspec.msgpack.Encoder().encode
 
-# Entries of `Task.verbs` that are not operator commands:
+# Entries of `Task.entries` that are not operator commands:
 FOR = "for"  # digests of the members, and of their zones and N, that the plan was made for
 OVER = "over"  # tasks whose unfinished partitions this one takes over
 ABORT = "abort"  # the task that is undone
@@ -101,12 +101,10 @@ def members_with(
     }
 
 
-def decide(cluster: ClusterState, config: Config, verbs: Sequence[Verb]) -> Decision:
+def decide(cluster: ClusterState, config: Config, ops: Sequence[MembershipOp]) -> Decision:
     """Plan these operations. Raises `Refusal` if no member would remain."""
-    renamed = {verb.node: verb.by for verb in verbs if verb.by}
-    return _decide(
-        cluster, config, statuses_after(verbs, cluster), renamed, [v.entry for v in verbs]
-    )
+    renamed = {op.node: op.by for op in ops if op.by}
+    return _decide(cluster, config, statuses_after(ops, cluster), renamed, [v.entry for v in ops])
 
 
 def restore(cluster: ClusterState, config: Config, undone: dict[str, DesiredStatus]) -> Decision:
@@ -204,7 +202,7 @@ def met(cluster: ClusterState, config: Config) -> Decision | None:
         return None
     _, weights, shape = signature(members, config.n)
     newest = cluster.tasks[max(cluster.tasks)]
-    planned = next((entry[1:] for entry in newest.verbs if entry[0] == FOR), ())
+    planned = next((entry[1:] for entry in newest.entries if entry[0] == FOR), ())
     if planned and planned[0] == weights and planned[1:] != (shape,):
         return None
     return restore(cluster, config, {})
@@ -257,7 +255,9 @@ def arrived(cluster: ClusterState, partition: int) -> bool:
 
 def leavers(cluster: ClusterState, number: int) -> list[str]:
     """Return the nodes that a task asked to leave and that have not left yet."""
-    nodes = [entry[1] for entry in cluster.tasks[number].verbs if entry[0] in ("leave", "replace")]
+    nodes = [
+        entry[1] for entry in cluster.tasks[number].entries if entry[0] in ("leave", "replace")
+    ]
     return [name for name in nodes if cluster.status(name) == LEAVING]
 
 
@@ -265,7 +265,7 @@ def _heirs(cluster: ClusterState) -> dict[int, int]:
     by_id = {task_id(number): number for number in cluster.tasks}
     heirs: dict[int, int] = {}
     for number in sorted(cluster.tasks):
-        for entry in cluster.tasks[number].verbs:
+        for entry in cluster.tasks[number].entries:
             if entry[0] == OVER:
                 heirs.update({by_id[old]: number for old in entry[1:] if old in by_id})
     return heirs

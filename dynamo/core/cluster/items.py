@@ -108,10 +108,10 @@ class DesiredStatus(NamedTuple):
 
 
 class Staged(NamedTuple):
-    """An uncommitted change. The verb is "" if it was cleared."""
+    """An uncommitted change. The kind is "" if it was cleared."""
 
     ver: int
-    verb: str
+    kind: str
     args: tuple[str, ...]
 
 
@@ -129,11 +129,11 @@ class Mark(NamedTuple):
 
 
 class Task(NamedTuple):
-    """A committed change: its operations, as (verb, node, args...), and the state it replaced."""
+    """A committed change: its operations, as (kind, node, args...), and the state it replaced."""
 
     state: int
     started_wall_ms: int
-    verbs: tuple[tuple[str, ...], ...]
+    entries: tuple[tuple[str, ...], ...]
     before: tuple[tuple[Any, ...], ...]  # (name, status, weight) of each node that it changed
 
 
@@ -234,10 +234,10 @@ def _desired_status(item: Item) -> DesiredStatus:
 
 
 def _staged(item: Item) -> Staged:
-    ver, verb, args = item
+    ver, kind, args = item
     if len(args) > ARGS_MAX:
         raise ValueError(args)
-    return Staged(_int(ver, 1), _text(verb, 16), tuple(_text(arg) for arg in args))
+    return Staged(_int(ver, 1), _text(kind, 16), tuple(_text(arg) for arg in args))
 
 
 def _life(item: Item) -> Boot:
@@ -253,13 +253,13 @@ def joined(held: Boot, new: Boot) -> Boot:
 
 
 def _task(item: Item) -> Task:
-    state, started_wall_ms, verbs, before = item
-    if len(verbs) > NODES_MAX or len(before) > NODES_MAX:
+    state, started_wall_ms, entries, before = item
+    if len(entries) > NODES_MAX or len(before) > NODES_MAX:
         raise ValueError(item)
     return Task(
         _int(state, RUNNING, ABORTED),
         _int(started_wall_ms),
-        tuple(tuple(_text(part) for part in verb[:ARGS_MAX]) for verb in verbs),
+        tuple(tuple(_text(part) for part in entry[:ARGS_MAX]) for entry in entries),
         tuple((_text(n), _int(status, OUT, REMOVED), _int(w)) for n, status, w in before),
     )
 

@@ -1,4 +1,4 @@
-"""Membership operations (verbs) and their validation.
+"""Membership operations and their validation.
 
     join N [weight]          make N a member, or cancel its leave
     leave N                  a running member hands off its partitions and leaves permanently
@@ -11,8 +11,8 @@ of an unreachable one must be rebuilt from other nodes. Each is rejected where t
 
 A departed name can be given to a node with an empty disk once it owns nothing (see `reuse_name`).
 
-A verb is stored in `Staged.args`, and after its commit in `Task.verbs`, as four strings: by,
-weight, flags, dead.
+An operation is stored in `Staged.args`, and after its commit in `Task.entries`, as four strings:
+by, weight, flags, dead.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from dynamo.core.cluster.items import (
 from dynamo.core.cluster.releases import GROUPS, SINCE, Releases
 
 NAME_REUSE = 2  # the feature level that it needs
-VERBS = ("join", "leave", "remove", "replace", "reweight")
+OP_KINDS = ("join", "leave", "remove", "replace", "reweight")
 WEIGHT_MAX = 1 << 20
 NAMES_SHOWN = 6
 
-State = Callable[[str], str]
+PeerState = Callable[[str], str]
 
 
 class Refusal(Exception):
@@ -54,106 +54,108 @@ class Refusal(Exception):
         self.advice = advice
 
 
-class Verb(NamedTuple):
+class MembershipOp(NamedTuple):
     """One membership operation on one node."""
 
-    verb: str
+    kind: str
     node: str
     by: str = ""  # replace: the new node
     weight: int = 0  # join, replace, reweight
     flags: int = 0  # remove, replace: FORCED, DISCARD
-    dead: bool = False  # replace: `node` is unreachable, so it is removed
+    unreachable: bool = False  # replace: `node` is unreachable, so it is removed
 
     @property
     def parts(self) -> tuple[str, ...]:
         """Return the arguments in their staged form."""
-        return self.by, str(self.weight), str(self.flags), "dead" if self.dead else ""
+        return self.by, str(self.weight), str(self.flags), "dead" if self.unreachable else ""
 
     @property
     def entry(self) -> tuple[str, ...]:
         """Return the operation as a task entry."""
-        return self.verb, self.node, *self.parts
+        return self.kind, self.node, *self.parts
 
-    def shown(self) -> reports.StagedChange:
+    def report(self) -> reports.StagedChange:
         """Return plain values for display, omitting fields that do not apply."""
-        said: reports.StagedChange = {"verb": self.verb, "node": self.node}
+        report: reports.StagedChange = {"verb": self.kind, "node": self.node}
         if self.by:
-            said["by"] = self.by
+            report["by"] = self.by
         if self.weight:
-            said["weight"] = self.weight
-        if self.verb in ("remove", "replace"):
-            said["force"] = bool(self.flags & FORCED)
-            said["discard"] = bool(self.flags & DISCARD)
-        return said
+            report["weight"] = self.weight
+        if self.kind in ("remove", "replace"):
+            report["force"] = bool(self.flags & FORCED)
+            report["discard"] = bool(self.flags & DISCARD)
+        return report
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         """Describe the operation. Released CLIs parse the words "joins", "takes" and "leaves"."""
-        if self.verb == "join":
+        if self.kind == "join":
             return f"{self.node} joins with weight {self.weight}"
-        if self.verb == "leave":
+        if self.kind == "leave":
             return f"{self.node} leaves"
-        if self.verb == "remove":
-            return f"{self.node} is removed{_given_up(self.flags)}"
-        if self.verb == "replace":
-            goes = f"is removed{_given_up(self.flags)}" if self.dead else "leaves"
+        if self.kind == "remove":
+            return f"{self.node} is removed{_describe_flags(self.flags)}"
+        if self.kind == "replace":
+            goes = f"is removed{_describe_flags(self.flags)}" if self.unreachable else "leaves"
             return f"{self.by} takes over from {self.node}, which {goes}"
         return f"{self.node} gets weight {self.weight}"
 
 
-def _given_up(flags: int) -> str:
+def _describe_flags(flags: int) -> str:
     words = ["its replicas abandoned"] * bool(flags & FORCED)
     words += ["its data discarded if it returns"] * bool(flags & DISCARD)
     return f" ({', '.join(words)})" if words else ""
 
 
-def read(verb: str, node: str, args: Iterable[str]) -> Verb | None:
+def parse_op(kind: str, node: str, args: Iterable[str]) -> MembershipOp | None:
     """Parse a staged or committed operation. Return None if it is invalid."""
     try:
-        by, weight, flags, dead = args
-        if verb not in VERBS or not weight.isdecimal() or not flags.isdecimal():
+        by, weight, flags, unreachable = args
+        if kind not in OP_KINDS or not weight.isdecimal() or not flags.isdecimal():
             return None
-        found = Verb(verb, node, by, int(weight), int(flags) & (FORCED | DISCARD), bool(dead))
+        op = MembershipOp(
+            kind, node, by, int(weight), int(flags) & (FORCED | DISCARD), bool(unreachable)
+        )
     except ValueError:
         return None
-    weighs = verb in ("join", "replace", "reweight")
-    if weighs and not 1 <= found.weight <= WEIGHT_MAX:
+    weighs = kind in ("join", "replace", "reweight")
+    if weighs and not 1 <= op.weight <= WEIGHT_MAX:
         return None
-    return found
+    return op
 
 
-def verb_of(entry: tuple[str, ...]) -> Verb | None:
+def op_of(entry: tuple[str, ...]) -> MembershipOp | None:
     """Return the operation in a task entry, or None for other entries."""
-    return read(entry[0], entry[1], entry[2:]) if len(entry) > 2 else None
+    return parse_op(entry[0], entry[1], entry[2:]) if len(entry) > 2 else None
 
 
-def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
+def requested_op(body: dict[str, Any], cluster: ClusterState, state: PeerState) -> MembershipOp:
     """Parse the operation in a staging request. Raises `Refusal`."""
-    verb, node, by = (body.get(field) or "" for field in ("verb", "node", "by"))
+    kind, node, by = (body.get(field) or "" for field in ("verb", "node", "by"))
     weight = body.get("weight")
-    if verb not in VERBS:
-        raise Refusal(f"unknown membership operation {verb!r}: choose from {', '.join(VERBS)}")
+    if kind not in OP_KINDS:
+        raise Refusal(f"unknown membership operation {kind!r}: choose from {', '.join(OP_KINDS)}")
     if type(node) is not str or type(by) is not str:
         raise Refusal("a node name must be a string")
     flags = FORCED * bool(body.get("force")) | DISCARD * bool(body.get("discard"))
-    if verb not in ("remove", "replace"):
+    if kind not in ("remove", "replace"):
         flags = 0
     held = cluster.desired_statuses.get(node)
-    if verb in ("leave", "remove"):
+    if kind in ("leave", "remove"):
         weight = 0
     elif weight is None or weight == 0:
-        if verb == "reweight":
+        if kind == "reweight":
             raise Refusal(f"specify a weight for {node}: a whole number of at least 1")
         weight = held.weight if held else 1
     if type(weight) is not int or not (0 <= weight <= WEIGHT_MAX):
         raise Refusal(f"a weight must be a whole number from 1 to {WEIGHT_MAX:,}, not {weight!r}")
-    dead = verb == "replace" and state(node) != UP
-    return Verb(
-        verb=verb,
+    unreachable = kind == "replace" and state(node) != UP
+    return MembershipOp(
+        kind=kind,
         node=node,
-        by=by if verb == "replace" else "",
+        by=by if kind == "replace" else "",
         weight=weight,
-        flags=flags if verb == "remove" or dead else 0,
-        dead=dead,
+        flags=flags if kind == "remove" or unreachable else 0,
+        unreachable=unreachable,
     )
 
 
@@ -164,12 +166,12 @@ def _known(cluster: ClusterState) -> dict[str, None]:
     return dict.fromkeys(sorted((*cluster.records, *cluster.desired_statuses)))
 
 
-def check(verb: Verb, cluster: ClusterState, state: State | None = None) -> None:
+def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = None) -> None:
     """Raise `Refusal` if the operation is invalid now. With `state`, also check liveness."""
-    _check_known(verb.node, cluster)
-    _CHECKS[verb.verb](verb, cluster)
+    _check_known(op.node, cluster)
+    _CHECKS[op.kind](op, cluster)
     if state is not None:
-        _check_state(verb, state)
+        _check_state(op, state)
 
 
 def _check_known(name: str, cluster: ClusterState) -> None:
@@ -221,14 +223,14 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
     del cluster.applicants[name]
 
 
-def _check_join(verb: Verb, cluster: ClusterState) -> None:
-    _check_newcomer(verb.node, cluster)
-    if cluster.status(verb.node) == IN:
-        raise Refusal(f"{verb.node} is already a member", f"dynamo cluster reweight {verb.node}")
+def _check_join(op: MembershipOp, cluster: ClusterState) -> None:
+    _check_newcomer(op.node, cluster)
+    if cluster.status(op.node) == IN:
+        raise Refusal(f"{op.node} is already a member", f"dynamo cluster reweight {op.node}")
 
 
-def _check_leave(verb: Verb, cluster: ClusterState) -> None:
-    node, status = verb.node, cluster.status(verb.node)
+def _check_leave(op: MembershipOp, cluster: ClusterState) -> None:
+    node, status = op.node, cluster.status(op.node)
     if status == OUT:
         raise Refusal(f"{node} is not a member, so it does not need to leave: just stop it")
     if status == LEAVING:
@@ -237,18 +239,18 @@ def _check_leave(verb: Verb, cluster: ClusterState) -> None:
         raise Refusal(f"{node} is no longer in the ring")
 
 
-def _check_remove(verb: Verb, cluster: ClusterState) -> None:
-    node, status = verb.node, cluster.status(verb.node)
+def _check_remove(op: MembershipOp, cluster: ClusterState) -> None:
+    node, status = op.node, cluster.status(op.node)
     if status == LEFT:
         raise Refusal(f"{node} has already left the ring")
     # An operator may need to abandon a node's replicas after it was removed.
-    late = bool(verb.flags & FORCED) and not cluster.forced(node)
+    late = bool(op.flags & FORCED) and not cluster.forced(node)
     if status == REMOVED and not late:
         raise Refusal(f"{node} was already removed", f"dynamo cluster remove {node} --force")
 
 
-def _check_replace(verb: Verb, cluster: ClusterState) -> None:
-    node, by = verb.node, verb.by
+def _check_replace(op: MembershipOp, cluster: ClusterState) -> None:
+    node, by = op.node, op.by
     if not by:
         raise Refusal(f"specify a replacement for {node}: a node that was started with --join")
     if by == node:
@@ -264,9 +266,9 @@ def _check_replace(verb: Verb, cluster: ClusterState) -> None:
         raise Refusal(f"{node} is no longer in the ring", f"dynamo cluster join {by}")
 
 
-def _check_reweight(verb: Verb, cluster: ClusterState) -> None:
-    if cluster.status(verb.node) != IN:
-        raise Refusal(f"cannot change the weight of {verb.node}: it is not a member, or is leaving")
+def _check_reweight(op: MembershipOp, cluster: ClusterState) -> None:
+    if cluster.status(op.node) != IN:
+        raise Refusal(f"cannot change the weight of {op.node}: it is not a member, or is leaving")
 
 
 _CHECKS = {
@@ -278,116 +280,118 @@ _CHECKS = {
 }
 
 
-def _check_state(verb: Verb, state: State) -> None:
-    node = verb.node
+def _check_state(op: MembershipOp, state: PeerState) -> None:
+    node = op.node
     up = state(node) == UP
-    if verb.verb == "leave" and not up:
+    if op.kind == "leave" and not up:
         raise Refusal(
             f"{node} is unreachable, so it cannot hand off its partitions: if it will not come "
             "back, remove it",
             f"dynamo cluster remove {node}",
         )
-    if verb.verb == "remove" and up:
+    if op.kind == "remove" and up:
         raise Refusal(
             f"{node} is still running: let it leave so that it hands off its data, or stop it "
             "first",
             f"dynamo cluster leave {node}",
         )
-    if verb.verb == "replace" and verb.dead == up:
+    if op.kind == "replace" and op.unreachable == up:
         now = "is now reachable" if up else "is now unreachable"
         raise Refusal(
             f"the state of {node} has changed since this was staged (it {now}): stage the change "
             "again",
-            f"dynamo cluster replace {node} {verb.by}",
+            f"dynamo cluster replace {node} {op.by}",
         )
 
 
 # --- staged operations and their effects --------------------------------------------------------
 
 
-def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
+def staged_ops(cluster: ClusterState) -> tuple[list[MembershipOp], list[str]]:
     """Return the staged operations by node, and notes on those that have become invalid.
 
     For example, a change may be staged on both sides of a network partition and committed on one.
     """
-    good: list[Verb] = []
+    good: list[MembershipOp] = []
     stale: list[str] = []
     taken: dict[str, str] = {}  # new node -> the node that it replaces
     for node, item in sorted(cluster.staged.items()):
-        if not item.verb:
+        if not item.kind:
             continue
-        verb = read(item.verb, node, item.args)
+        op = parse_op(item.kind, node, item.args)
         try:
-            if verb is None:
-                raise Refusal(f"this version does not support the operation {item.verb!r}")
-            check(verb, cluster)
-            if verb.by in taken:
-                raise Refusal(f"{verb.by} is staged to replace {taken[verb.by]}")
+            if op is None:
+                raise Refusal(f"this version does not support the operation {item.kind!r}")
+            check_op(op, cluster)
+            if op.by in taken:
+                raise Refusal(f"{op.by} is staged to replace {taken[op.by]}")
         except Refusal as refusal:
-            stale.append(f"{item.verb} {node} is skipped: {refusal.error}")
+            stale.append(f"{item.kind} {node} is skipped: {refusal.error}")
             continue
-        if verb.by:
-            taken[verb.by] = node
-        good.append(verb)
-    rest = [verb for verb in good if verb.node not in taken]
+        if op.by:
+            taken[op.by] = node
+        good.append(op)
+    rest = [op for op in good if op.node not in taken]
     stale += [
-        f"{verb.verb} {verb.node} is skipped: the node is staged to replace {taken[verb.node]}"
-        for verb in good
-        if verb.node in taken
+        f"{op.kind} {op.node} is skipped: the node is staged to replace {taken[op.node]}"
+        for op in good
+        if op.node in taken
     ]
     return rest, stale
 
 
-def check_beside(verb: Verb, cluster: ClusterState) -> None:
+def check_conflicts(op: MembershipOp, cluster: ClusterState) -> None:
     """Raise `Refusal` if an operation conflicts with those already staged."""
     if len(cluster.staged) >= NODES_MAX:
         raise Refusal(
             f"{NODES_MAX:,} changes are staged: commit or clear them", "dynamo cluster plan"
         )
-    others = [other for other in staged(cluster)[0] if other.node != verb.node]
+    others = [other for other in staged_ops(cluster)[0] if other.node != op.node]
     for other in others:
-        if other.by and other.by in (verb.node, verb.by):
+        if other.by and other.by in (op.node, op.by):
             raise Refusal(
                 f"{other.by} is already staged to replace {other.node}",
                 f"dynamo cluster clear {other.node}",
             )
-        if verb.by and other.node == verb.by:
+        if op.by and other.node == op.by:
             raise Refusal(
-                f"{verb.by} already has a staged change ({other.verb})",
-                f"dynamo cluster clear {verb.by}",
+                f"{op.by} already has a staged change ({other.kind})",
+                f"dynamo cluster clear {op.by}",
             )
-    stay = {**cluster.desired_statuses, **statuses_after([*others, verb], cluster)}
+    stay = {**cluster.desired_statuses, **statuses_after([*others, op], cluster)}
     if not any(desired.status == IN for desired in stay.values()):
         raise Refusal(
-            f"{verb.node} is the last member and cannot leave or be removed: to shut down the "
+            f"{op.node} is the last member and cannot leave or be removed: to shut down the "
             "ring, stop the node",
             "dynamo node stop",
         )
 
 
-def statuses_after(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, DesiredStatus]:
+def statuses_after(ops: Iterable[MembershipOp], cluster: ClusterState) -> dict[str, DesiredStatus]:
     """The desired statuses that these operations write."""
-    found: dict[str, DesiredStatus] = {}
-    for verb in verbs:
-        for name, status, weight, flags in _effects(verb):
+    statuses: dict[str, DesiredStatus] = {}
+    for op in ops:
+        for name, status, weight, flags in _effects(op):
             held = (
-                found.get(name) or cluster.desired_statuses.get(name) or DesiredStatus(0, OUT, 1, 0)
+                statuses.get(name)
+                or cluster.desired_statuses.get(name)
+                or DesiredStatus(0, OUT, 1, 0)
             )
-            found[name] = held.changed(
+            statuses[name] = held.changed(
                 held.status if status is None else status, weight or held.weight, flags
             )
-    return found
+    return statuses
 
 
-def _effects(verb: Verb) -> list[tuple[str, int | None, int, int]]:
+def _effects(op: MembershipOp) -> list[tuple[str, int | None, int, int]]:
     """Return (name, status, weight, flags) for each node. None and 0 mean unchanged."""
-    if verb.verb == "join":
-        return [(verb.node, IN, verb.weight, 0)]
-    if verb.verb == "leave":
-        return [(verb.node, LEAVING, 0, 0)]
-    if verb.verb == "remove":
-        return [(verb.node, REMOVED, 0, verb.flags)]
-    if verb.verb == "replace":
-        status = REMOVED if verb.dead else LEAVING
-        return [(verb.node, status, 0, verb.flags), (verb.by, IN, verb.weight, 0)]
-    return [(verb.node, None, verb.weight, 0)]
+    if op.kind == "join":
+        return [(op.node, IN, op.weight, 0)]
+    if op.kind == "leave":
+        return [(op.node, LEAVING, 0, 0)]
+    if op.kind == "remove":
+        return [(op.node, REMOVED, 0, op.flags)]
+    if op.kind == "replace":
+        status = REMOVED if op.unreachable else LEAVING
+        return [(op.node, status, 0, op.flags), (op.by, IN, op.weight, 0)]
+    return [(op.node, None, op.weight, 0)]

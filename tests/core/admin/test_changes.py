@@ -347,7 +347,7 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
     assert len(changed) == answer["arcs"] < 64, "only changed partitions get a goal"
     assert cluster.tasks[number].before == (("n6", OUT, 1),)
     assert cluster.tasks[number].started_wall_ms == 5_000
-    assert [item.verb for item in cluster.staged.values()] == [""]
+    assert [item.kind for item in cluster.staged.values()] == [""]
     cluster.check()
 
 

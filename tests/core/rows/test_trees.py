@@ -260,7 +260,7 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
         return trees.rows - before
 
     def set_rate(bytes_per_s: int) -> None:
-        node.changes.verbs["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
+        node.changes.handlers["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
 
     usual = grown(100)
     set_rate(node.throttle.rate // 100)
