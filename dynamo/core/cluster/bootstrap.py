@@ -82,7 +82,7 @@ class Bootstrap:
         if self._due_ms is None or now_ms < self._due_ms:
             return
         cluster = self._cluster
-        if self._is_over():
+        if self._is_done():
             self._due_ms = None
             cluster.wait_for("")
             return
@@ -93,7 +93,7 @@ class Bootstrap:
         self._unanimous = self._unanimous + 1 if self._agreed() and not self.resolving else 0
         cluster.wait_for(self._awaited())
         if self._unanimous >= ROUNDS:
-            self._found()
+            self._create_ring()
             return
         self._round = self._rng.getrandbits(62)
         self._disks, self._differing = {cluster.name: self._disk}, {}
@@ -101,7 +101,7 @@ class Bootstrap:
             if name != cluster.name and name in cluster.records:
                 self._outbox.append((name, m.AskFounder(self._round)))
 
-    def _is_over(self) -> bool:
+    def _is_done(self) -> bool:
         """Whether this node has the ring's state, or must get it from another node.
 
         A founder whose disk is in the ring id continues until it has the state. The node that
@@ -128,10 +128,10 @@ class Bootstrap:
             return f"an existing ring, or for {', '.join(missing)} to bootstrap a new one"
         return "an existing ring to respond before it bootstraps a new one"
 
-    def _found(self) -> None:
+    def _create_ring(self) -> None:
         cluster = self._cluster
         if self._lineage.origin.ring is None:
             self._lineage.adopt(tuple(self._disks[name] for name in sorted(self._disks)))
         members = [cluster.member(name) for name in sorted(self._disks)]
-        cluster.found([member._replace(weight=1) for member in members if member is not None])
+        cluster.bootstrap([member._replace(weight=1) for member in members if member is not None])
         cluster.events.append(("bootstrapped", *self._founders))

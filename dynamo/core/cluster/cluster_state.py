@@ -107,7 +107,7 @@ class ClusterState:
         self.turn = context.turn
         self.events = context.events
         self.stats = context.stats
-        self._founders = founders
+        self._initial_members = founders
         self.me = me
         self.name = me.name
         self.records: dict[str, Record] = {}
@@ -157,22 +157,24 @@ class ClusterState:
         self._load()
         self._initialize(founders, keys)
 
-    def _initialize(self, founders: Sequence[Member], keys: Mapping[str, Key] | None) -> None:
+    def _initialize(
+        self, initial_members: Sequence[Member], keys: Mapping[str, Key] | None
+    ) -> None:
         """Add the configured items that the store lacks."""
         if not self.keys:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
         # Bootstrap only if the store has no ring state at all. Partial state means a ring exists.
         if (
-            founders
+            initial_members
             and not self.desired_statuses
             and self._unknown_partitions == self._config.partitions
         ):
-            self._found(founders)
-        for founder in founders:
+            self._bootstrap(initial_members)
+        for member in initial_members:
             # Operators may expect that listing a node joins it.
-            if self.status(founder.name) == OUT:
-                self.events.append(("listed and no member", founder.name))
+            if self.status(member.name) == OUT:
+                self.events.append(("listed and no member", member.name))
         self._introduce()
         self._settle()
 
@@ -188,26 +190,26 @@ class ClusterState:
         self.moved.clear()
         self.news.clear()
 
-    def _found(self, founders: Sequence[Member]) -> None:
-        for member in founders:
+    def _bootstrap(self, initial_members: Sequence[Member]) -> None:
+        for member in initial_members:
             name, host, client_port, peer_port, zone, weight = member
             if name != self.name:
                 self._set("n/" + name, Record(0, host, client_port, peer_port, zone))
             self._set("w/" + name, DesiredStatus(1, IN, weight, 0))
-        first = Table(founders, self._config.n, self._config.partitions)
+        first = Table(initial_members, self._config.n, self._config.partitions)
         for partition, ownership in enumerate(first.ownerships):
             self._set(f"r/{partition}", ownership)
         self.news.clear()  # every initial member computes the same items
-        if [member.name for member in founders] == [self.name]:
+        if [member.name for member in initial_members] == [self.name]:
             self._confirm()  # there is no other node to hear from
 
-    def found(self, founders: Sequence[Member]) -> None:
+    def bootstrap(self, initial_members: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
-        first = Table(founders, self._config.n, self._config.partitions)
-        self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in founders])
+        first = Table(initial_members, self._config.n, self._config.partitions)
+        self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in initial_members])
         for partition, ownership in enumerate(first.ownerships):
             self.adopt(partition, ownership)
-        if len(founders) == 1:
+        if len(initial_members) == 1:
             self.confirm()
 
     def wait_for(self, what: str) -> None:
@@ -443,12 +445,16 @@ class ClusterState:
         vote: the replicas are the same, and every proposal has a higher version.
         """
         first, held = (FIRST_VER, STABLE), self.table.ownerships[partition]
-        if not self._founders or held == received or not held.epoch == received.epoch == first:
+        if (
+            not self._initial_members
+            or held == received
+            or not held.epoch == received.epoch == first
+        ):
             return False
         if sorted(held.current) != sorted(received.current):
             return False
-        legacy = legacy_owners(self._founders, self._config.n, self._config.partitions)
-        self._founders = ()  # planning is expensive, and once is enough
+        legacy = legacy_owners(self._initial_members, self._config.n, self._config.partitions)
+        self._initial_members = ()  # planning is expensive, and once is enough
         if legacy[partition] not in (held.current, received.current):
             return False
         for other, owners in enumerate(legacy):

@@ -173,9 +173,11 @@ def _first_ownerships(
     )
 
 
-def legacy_owners(founders: Sequence[Member], n: int, partitions: int) -> list[planner.Owners]:
+def legacy_owners(
+    initial_members: Sequence[Member], n: int, partitions: int
+) -> list[planner.Owners]:
     """The first table of a ring that was bootstrapped by a release before 0.4.0."""
-    return planner.plan([()] * partitions, {m.name: (m.zone, m.weight) for m in founders}, n)
+    return planner.plan([()] * partitions, {m.name: (m.zone, m.weight) for m in initial_members}, n)
 
 
 class Table:
