@@ -53,7 +53,7 @@ OUT = int(zmq.POLLOUT)
 SEED = "@"  # prefix of a receiver that is known only by its address
 
 
-class _Life:
+class _LatestBoot:
     """A sender's most recently seen boot."""
 
     __slots__ = ("boot", "heard_ms")
@@ -106,8 +106,8 @@ class Peers:
         self._places: dict[str, Address] = {}  # the address of each queue
         self._names: dict[str, str] = {}  # "host:port" -> the node at that address
         self._visits: OrderedDict[str, _Visit] = OrderedDict()
-        self._lives: dict[str, _Life] = {}
-        self._strangers: OrderedDict[str, _Life] = OrderedDict()
+        self._boots: dict[str, _LatestBoot] = {}
+        self._strangers: OrderedDict[str, _LatestBoot] = OrderedDict()
         self._waiting: dict[zmq.Socket[bytes], PeerQueue] = {}  # queues with a backlog
         self._named: dict[zmq.Socket[bytes], Address] = {}  # sockets awaiting a name lookup
         self.resolving = False  # a lookup is in progress, so `tidy` should be called soon
@@ -131,10 +131,10 @@ class Peers:
                 self._reach(name, place)
         self._names = {str(place): name for name, place in wanted.items()}
         # Keep a node's last boot when it joins or leaves, so its stale frames are still detected.
-        for name in [name for name in self._lives if name not in wanted]:
-            self._remember(name, self._lives.pop(name))
+        for name in [name for name in self._boots if name not in wanted]:
+            self._remember(name, self._boots.pop(name))
         for name in [name for name in self._strangers if name in wanted]:
-            self._lives[name] = self._strangers.pop(name)
+            self._boots[name] = self._strangers.pop(name)
 
     def _addresses(self) -> dict[str, Address]:
         found = [self._cluster.member(name) for name in self._cluster.peers()]
@@ -281,18 +281,18 @@ class Peers:
 
     def is_ghost(self, sender: str, boot: int, now_ms: int) -> bool:
         """Record a sender's boot counter. Returns True if the frame is from an earlier boot."""
-        life = self._lives.get(sender)
-        if life is None:
-            life = self._life_of(sender)
-        if boot != life.boot:
-            if life.is_ghost(boot, now_ms, self._suspicion_ms) or self._cluster.outlived(
+        latest = self._boots.get(sender)
+        if latest is None:
+            latest = self._boot_of(sender)
+        if boot != latest.boot:
+            if latest.is_ghost(boot, now_ms, self._suspicion_ms) or self._cluster.has_later_boot(
                 sender, boot
             ):
                 return True
-            if (boot ^ life.boot) & IDENT_MASK:
-                self._meet_anew(sender, life.boot != 0)
-            life.boot = boot
-        life.heard_ms = now_ms
+            if (boot ^ latest.boot) & IDENT_MASK:
+                self._meet_anew(sender, latest.boot != 0)
+            latest.boot = boot
+        latest.heard_ms = now_ms
         return False
 
     def _meet_anew(self, sender: str, again: bool) -> None:
@@ -305,14 +305,14 @@ class Peers:
         if not queue.socket.poll(0, OUT):
             self._reach(sender, self._places[sender])
 
-    def _life_of(self, sender: str) -> _Life:
+    def _boot_of(self, sender: str) -> _LatestBoot:
         if sender in self._queues:
-            return self._lives.setdefault(sender, _Life())
-        return self._remember(sender, self._strangers.get(sender) or _Life())
+            return self._boots.setdefault(sender, _LatestBoot())
+        return self._remember(sender, self._strangers.get(sender) or _LatestBoot())
 
-    def _remember(self, stranger: str, life: _Life) -> _Life:
-        self._strangers[stranger] = life
+    def _remember(self, stranger: str, latest: _LatestBoot) -> _LatestBoot:
+        self._strangers[stranger] = latest
         self._strangers.move_to_end(stranger)
         if len(self._strangers) > STRANGERS_MAX:  # PC1
             self._strangers.popitem(last=False)
-        return life
+        return latest

@@ -365,7 +365,7 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
         membership_version=1,
         peers=lambda: list(members),
         member=members.get,
-        outlived=None,
+        has_later_boot=None,
     )
     connect = partial(Server._connect, cast(Any, node))
     peers = Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: -1)

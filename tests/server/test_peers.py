@@ -46,7 +46,11 @@ def open_peers(context: zmq.Context[zmq.Socket[bytes]], port: int, retry_ms: int
 
     member = {"n2": Member("n2", "127.0.0.1", port - 1, port)}.get
     cluster = SimpleNamespace(
-        name="n1", people=1, peers=lambda: ["n2"], member=member, outlived=lambda name, boot: False
+        name="n1",
+        membership_version=1,
+        peers=lambda: ["n2"],
+        member=member,
+        has_later_boot=lambda name, boot: False,
     )
     return Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: 0)
 

@@ -66,7 +66,7 @@ from dynamo.core.cluster.items import (
     Staged,
     Task,
     bucket_of,
-    joined,
+    merge_boots,
 )
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import (
@@ -115,14 +115,14 @@ class ClusterState:
         self.staged: dict[str, Staged] = {}
         self.keys: dict[str, Key] = {}
         self.keys_seen = 0  # incremented when an access key is created, changed or revoked
-        self.lives: dict[str, Boot] = {}
+        self.boots: dict[str, Boot] = {}
         self.collected: dict[str, Mark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
             "n": self.records,
             "w": self.desired_statuses,
             "s": self.staged,
-            "l": self.lives,
+            "l": self.boots,
             "c": self.collected,
             "k": self.keys,
             "p": self.properties,
@@ -302,17 +302,17 @@ class ClusterState:
         desired = self.desired_statuses.get(name)
         return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
 
-    def outlived(self, name: str, boot: int) -> bool:
+    def has_later_boot(self, name: str, boot: int) -> bool:
         """Return whether the ring knows a later boot of a node than the `boot` in its frames.
 
         Such a process has exited, or started from an old or empty disk. It is informed when it
         asks.
         """
-        life = self.lives.get(name)
+        latest = self.boots.get(name)
         return (
-            life is not None
-            and life.number > boot >> IDENT_BITS
-            and life.ident != boot & IDENT_MASK
+            latest is not None
+            and latest.number > boot >> IDENT_BITS
+            and latest.ident != boot & IDENT_MASK
         )
 
     def peers(self) -> list[str]:
@@ -424,7 +424,7 @@ class ClusterState:
         if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
             return True
         if held is not None and key[0] == "l":
-            new = joined(held, new)
+            new = merge_boots(held, new)
         if held is not None and KINDS[key[0]].order(new) <= KINDS[key[0]].order(held):
             return False
         if held is None and not self._has_room(key):

@@ -24,9 +24,9 @@ Steps of ITEMS
     PART   some of the differences; a receiver that learns something requests more
     LAST   all differences: the receiver now has everything that the sender had
 
-Each message carries a random id of the sender's run (`life`), and ITEMS also carries that of the
-receiver. Otherwise, a response that was in flight while its receiver lost its disk could convince
-the empty node that it was up to date. `level` is the sender's feature level (see
+Each message carries a random id of the sender's run (the field `life`), and ITEMS also carries that
+of the receiver. Otherwise, a response that was in flight while its receiver lost its disk could
+convince the empty node that it was up to date. `level` is the sender's feature level (see
 `releases`).
 
 Cost: a round without differences takes two messages of about 60 bytes each, including framing.
@@ -74,11 +74,11 @@ _encode = msgspec.msgpack.Encoder().encode
 class _Met:
     """The result of the last exchange with a peer."""
 
-    __slots__ = ("heard_ms", "life", "promise", "refused_ms", "same", "told_ms")
+    __slots__ = ("heard_ms", "promise", "refused_ms", "run_id", "same", "told_ms")
 
     def __init__(self) -> None:
         self.heard_ms = -1
-        self.life = 0
+        self.run_id = 0
         self.same = False
         self.promise: list[Any] = []  # the peer's ring settings, if they differ
         self.refused_ms = -1  # when it last sent different settings
@@ -98,7 +98,7 @@ class Gossip:
         self.releases = Releases(self._cluster)
         context.turn.grouped = context.store.get(META, groups.IN_USE) is not None
         self._rng = random.Random(context.rng.getrandbits(64))
-        self._life = context.rng.getrandbits(32)
+        self._run_id = context.rng.getrandbits(32)
         own = f"{self._cluster.me.host}:{self._cluster.me.peer_port}"
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds) if seed != own]
         self._discovers = False
@@ -219,7 +219,7 @@ class Gossip:
         """Start an exchange with a peer or a seed address."""
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
-        self._send(receiver, m.Gossip(self._promise, self._life, self._cluster.hash, LEVEL))
+        self._send(receiver, m.Gossip(self._promise, self._run_id, self._cluster.hash, LEVEL))
 
     def introduce(self) -> None:
         """Announce this node's address to all peers, which may have an outdated one."""
@@ -324,7 +324,7 @@ class Gossip:
             self._send_back(sender, wanted, items, NEWS if goes_on else message.step)
         if goes_on:
             self._send_hashes(sender)
-        if message.step == LAST and message.heard == self._life:
+        if message.step == LAST and message.heard == self._run_id:
             self._met[sender].same = not refused
             if self._cluster.belongs(sender):
                 self._cluster.confirm()  # G5
@@ -359,7 +359,7 @@ class Gossip:
         self,
         sender: str,
         promise: list[Any],
-        life: int,
+        run_id: int,
         level: int,
         items: Sequence[list[Any]] = (),
     ) -> bool:
@@ -370,13 +370,13 @@ class Gossip:
             self._answer_promise(sender, items)
             return False
         if level < GROUPS and self._cluster.turn.grouped:
-            if met.life != life:  # once per run of the sender
-                met.life = life
+            if met.run_id != run_id:  # once per run of the sender
+                met.run_id = run_id
                 self._cluster.events.append(("too old for groups", sender))
             self._detector.lock_out(sender, self.now_ms)
             return False
         met.promise = []
-        met.life = life
+        met.run_id = run_id
         met.heard_ms = self.now_ms
         self.releases.heard(sender, level)
         if not self._cluster.gone(sender):
@@ -422,7 +422,7 @@ class Gossip:
         for claimed in [_read("n", item) for key, item in items if key == "n/" + sender]:
             if claimed is not None:
                 place = f"@{claimed.host}:{claimed.peer_port}"
-                self._send(place, m.Gossip(self._promise, self._life, self._cluster.hash, LEVEL))
+                self._send(place, m.Gossip(self._promise, self._run_id, self._cluster.hash, LEVEL))
 
     def _meet(self, sender: str) -> _Met:
         met = self._met.get(sender)
@@ -477,14 +477,14 @@ class Gossip:
         self, receiver: str, step: int, items: list[list[Any]], buckets: list[list[int]]
     ) -> None:
         met = self._met.get(receiver)
-        heard = met.life if met is not None else 0
+        heard = met.run_id if met is not None else 0
         grouped = int(self._cluster.turn.grouped)
-        told = m.Items(self._promise, self._life, heard, step, items, buckets, LEVEL, grouped)
+        told = m.Items(self._promise, self._run_id, heard, step, items, buckets, LEVEL, grouped)
         self._send(receiver, told)
 
     def _send_hashes(self, receiver: str) -> None:
         hashes = self._cluster.buckets()
-        self._send(receiver, m.Buckets(self._promise, self._life, hashes, LEVEL))
+        self._send(receiver, m.Buckets(self._promise, self._run_id, hashes, LEVEL))
 
     def _send(self, receiver: str, message: Message) -> None:
         self.stats["gossip_messages"] += 1

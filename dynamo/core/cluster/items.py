@@ -60,8 +60,8 @@ GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
 
 RUNNING, ABORTED = range(2)  # Task.state
 
-EPOCH_BITS = 8  # the low bits of Life.number count boots that peers may not have heard of
-CONTESTED = 1 << IDENT_BITS  # Life.ident: two different boots had this number
+EPOCH_BITS = 8  # the low bits of Boot.number count boots that peers may not have heard of
+CONTESTED = 1 << IDENT_BITS  # Boot.ident: two different boots had this number
 
 # Roles in Key.allow. The first three can be limited to a bucket or key prefix.
 READ, WRITE, DELETE, ADMIN, METRICS, NODE = "read", "write", "delete", "admin", "metrics", "node"
@@ -240,12 +240,12 @@ def _staged(item: Item) -> Staged:
     return Staged(_int(ver, 1), _text(kind, 16), tuple(_text(arg) for arg in args))
 
 
-def _life(item: Item) -> Boot:
+def _boot(item: Item) -> Boot:
     number, ident = item
     return Boot(_int(number, 1), _int(ident, 0, CONTESTED))
 
 
-def joined(held: Boot, new: Boot) -> Boot:
+def merge_boots(held: Boot, new: Boot) -> Boot:
     """Merge two boot records: the later wins, and distinct runs with one number are flagged."""
     if held.number == new.number and held.ident != new.ident:
         return Boot(held.number, CONTESTED)
@@ -335,7 +335,7 @@ KINDS: dict[str, Kind] = {
         lambda x: x.ver,
     ),
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
-    "l": Kind(Boot, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
+    "l": Kind(Boot, _boot, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
     "r": Kind(Ownership, parse_ownership, lambda x: x[:3], lambda x: x.round, per_partition=True),
     # If both sides of a network partition change a key, a revocation wins.

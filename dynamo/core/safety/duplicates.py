@@ -122,7 +122,7 @@ class Duplicates:
         return self.yielded_to is not None
 
     def _own(self, answers: int) -> m.Claim:
-        number = self._cluster.lives[self._me.name].number
+        number = self._cluster.boots[self._me.name].number
         incarnation = self._cluster.records[self._me.name].incarnation
         place = self._me.host, self._me.client_port, self._me.peer_port
         return m.Claim(self._me.name, self.rank, self._ident, answers, number, incarnation, *place)
@@ -218,8 +218,8 @@ class Duplicates:
         """Tell a process the address that the cluster state has for its name."""
         record = self._cluster.records.get(name)
         if record is not None:
-            life = self._cluster.lives.get(name)
-            number = life.number if life is not None else 0
+            boot = self._cluster.boots.get(name)
+            number = boot.number if boot is not None else 0
             where = record.host, record.client_port, record.peer_port
             rumour = m.Claim(name, HEARSAY, 0, 0, number, record.incarnation, *where)
             self._outbox.append((receiver, rumour))

@@ -65,7 +65,7 @@ class Rollback:
         self.remembered: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
         self._empty_pending = False  # the empty disk has not been logged yet
-        known = self._cluster.lives.get(context.name)
+        known = self._cluster.boots.get(context.name)
         self._begin(max(self._replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * context.config.gossip_ms
         self._beat_due_ms = context.started_ms + self._beat_ms
@@ -95,7 +95,7 @@ class Rollback:
     def _count(self, number: int) -> None:
         self._replica.identity.set_boot(number)
         self._cluster.change("l/" + self._cluster.name, Boot(number, self._ident))
-        self._item = self._cluster.lives[self._cluster.name]
+        self._item = self._cluster.boots[self._cluster.name]
 
     def _others(self) -> list[str]:
         return [name for name in self._cluster.table.members if name != self._cluster.name]
@@ -131,7 +131,7 @@ class Rollback:
             self._due_ms = now_ms + self._wait_ms
             if self._met:
                 self._begin_to_serve()
-        held = self._cluster.lives[self._cluster.name]
+        held = self._cluster.boots[self._cluster.name]
         if held is not self._item:
             self._meet(held, now_ms)
         if self._is_heard() and self._trust.has_new_data and now_ms >= self._beat_due_ms:

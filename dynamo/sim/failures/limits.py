@@ -115,7 +115,7 @@ class Limits:
         then = int.from_bytes(old[META].get(b"boot", b""), "big")
         others = [host for other, host in self._world.hosts.items() if other != name]
         return not self._one_answers and all(
-            host.node is not None and host.node.cluster.lives.get(name, NO_LIFE).number > then
+            host.node is not None and host.node.cluster.boots.get(name, NO_LIFE).number > then
             for host in others
             if not host.forsaken
         )

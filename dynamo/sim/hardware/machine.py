@@ -313,7 +313,7 @@ class Host:
             earlier = boot >> frames.IDENT_BITS < last >> frames.IDENT_BITS
             if earlier and clock_ms - heard_ms < suspicion_ms:
                 return True
-            if self.node is not None and self.node.cluster.outlived(peer, boot):
+            if self.node is not None and self.node.cluster.has_later_boot(peer, boot):
                 return True
         self.boots[peer] = (boot, clock_ms)
         return False

@@ -92,7 +92,7 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
         name: DesiredStatus(1, IN, weight, 0) for name, *_, weight in NEW
     }
     assert known.peers() == ["n2", "n3"]
-    assert known.lives == known.staged == known.tasks == {}
+    assert known.boots == known.staged == known.tasks == {}
     assert [key.publics for key in known.keys.values()] == [("z" * 40,)]
     assert known.goals[3].owners == ("n3", "n2", "n1")
 

@@ -75,7 +75,7 @@ class Twins(ManualRing):
         """For `lose`: drop messages from an outdated boot of the sender, as a server does."""
         if src not in self.nodes or dst not in self.nodes or type(message) in m.FROM_GHOST:
             return False
-        return self.nodes[dst].cluster.outlived(self.names_of[src], self.nodes[src].boot)
+        return self.nodes[dst].cluster.has_later_boot(self.names_of[src], self.nodes[src].boot)
 
     def serving(self, name: str) -> list[str]:
         """Return the processes that are serving as this node."""
@@ -91,7 +91,7 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     ring.put("n1", "v")
     ring.clone("n3", "copy")
     known = ring.nodes["n1"].cluster.records["n3"]
-    life = ring.nodes["n1"].cluster.lives["n3"].ident
+    ident = ring.nodes["n1"].cluster.boots["n3"].ident
     incarnation = ring.stores["n3"].get(3, b"incarnation")
     copy = ring.start("copy")
     ring.run(30)
@@ -102,7 +102,7 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     assert "10.0.0.1:6004" in copy.cluster.closed[1]
     ring.run(200)
     assert ring.nodes["n1"].cluster.records["n3"] == known
-    assert ring.nodes["n1"].cluster.lives["n3"].ident == life
+    assert ring.nodes["n1"].cluster.boots["n3"].ident == ident
     assert ring.stores["n3"].get(3, b"incarnation") == incarnation
     assert ring.nodes["n3"].ready
     for name in ("n1", "n2", "n3"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.items import CONTESTED, Boot, joined
+from dynamo.core.cluster.items import CONTESTED, Boot, merge_boots
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, Rollback
 from dynamo.core.values import dvv
@@ -143,14 +143,14 @@ def test_isolated_rolled_back_node_does_not_reuse_dots():
 
 def test_boot_records_merge_in_any_order_and_equal_numbers_become_contested():
     """G1: if the larger ident won, its process would never learn of the conflict."""
-    lives = [Boot(3, 7), Boot(3, 9), Boot(3, CONTESTED), Boot(4, 1), Boot(2, 8)]
-    for x in lives:
-        assert joined(x, x) == x
-        for y in lives:
-            assert joined(x, y) == joined(y, x)
-            for z in lives:
-                assert joined(joined(x, y), z) == joined(x, joined(y, z))
-    assert joined(lives[0], lives[1]) == Boot(3, CONTESTED)
+    boots = [Boot(3, 7), Boot(3, 9), Boot(3, CONTESTED), Boot(4, 1), Boot(2, 8)]
+    for x in boots:
+        assert merge_boots(x, x) == x
+        for y in boots:
+            assert merge_boots(x, y) == merge_boots(y, x)
+            for z in boots:
+                assert merge_boots(merge_boots(x, y), z) == merge_boots(x, merge_boots(y, z))
+    assert merge_boots(boots[0], boots[1]) == Boot(3, CONTESTED)
 
 
 def test_wiped_node_learns_boot_records_from_its_peers():
@@ -159,7 +159,7 @@ def test_wiped_node_learns_boot_records_from_its_peers():
     hand.wipe("n2")
     node = hand.start("n2")
     hand.run(60)
-    assert node.cluster.lives["n1"] == hand.nodes["n1"].cluster.lives["n1"]
+    assert node.cluster.boots["n1"] == hand.nodes["n1"].cluster.boots["n1"]
 
 
 @pytest.mark.parametrize("how", ["starts", "writes"])
