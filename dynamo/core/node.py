@@ -97,7 +97,7 @@ from dynamo.core.safety.scrub import Scrub
 from dynamo.core.tombstones.collection import TombstoneGC
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.marks import Marks
-from dynamo.core.tombstones.quarantined_keys import Aside
+from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
 from dynamo.core.tombstones.returning import Returning
 
 EVENTS_MAX = 1_000
@@ -217,7 +217,7 @@ class Node:
         self.moves = context.add(Moves(context))
         self.row_handover = context.add(RowHandover(context))
         self.tombstone_gc = context.add(TombstoneGC(context))
-        self.aside = context.add(Aside(context))
+        self.quarantined_keys = context.add(QuarantinedKeys(context))
         self.returning = context.add(Returning(context))
 
     def _build_admin(self, context: NodeContext, ring_name: str) -> None:
@@ -225,7 +225,7 @@ class Node:
         self.replica.begin_step(context.started_ms)
         self.gaps = context.add(Gaps(context))
         repair = context.add(Repair(context))
-        handlers: Handlers = {"repair": repair.change, "aside": self.aside.change}
+        handlers: Handlers = {"repair": repair.change, "aside": self.quarantined_keys.change}
         self.changes = context.add(Changes(context, handlers))
         views = Views(
             identity=self._identity,
@@ -234,7 +234,7 @@ class Node:
             gaps=self.gaps.view,
             deleted=self.tombstone_gc.view,
             deleted_key=self.tombstone_gc.key,
-            aside=self.aside.page,
+            quarantined_keys=self.quarantined_keys.page,
             movers=(self.moves.view, self.row_handover.view),
             rate=self.moves.rate_bytes_per_s,
         )
@@ -252,7 +252,7 @@ class Node:
             self.tree_rebuilder,
             self.scrub,
             self.tombstone_gc,
-            self.aside,
+            self.quarantined_keys,
             self.returning,
         )
         self._timers: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
@@ -472,7 +472,7 @@ class Node:
         self.returning.run(now_ms)
         self.row_handover.run(now_ms)
         self.tombstone_gc.run(now_ms)
-        self.aside.run(now_ms)
+        self.quarantined_keys.run(now_ms)
 
     def _update_peers(self, now_ms: int) -> None:
         """Monitor the current peers, and count the other nodes in the ownership table."""
@@ -533,8 +533,8 @@ class Node:
         return {
             "duplicates": self.duplicates.report(self._now_ms),
             "duplicate_of": other.client if other is not None else "",
-            "taken_alone": self.aside.keys,
-            "set_aside": self.aside.kept,
+            "taken_alone": self.quarantined_keys.duplicate_writes,
+            "set_aside": self.quarantined_keys.count,
             "set_aside_by_removed": self.deletions.kept(),
             "began_empty": self.rollback.began_empty(self._now_ms),
             "foreign": self.lineage.foreign(self._now_ms),

@@ -57,7 +57,7 @@ class Parted(ManualRing):
 
     def listed(self, name: str) -> list[str]:
         """Return the keys that a node has quarantined as possibly deleted."""
-        rows = self.nodes[name].aside.page("")["rows"]
+        rows = self.nodes[name].quarantined_keys.page("")["rows"]
         return sorted(bytes.fromhex(row["key"])[8:].decode() for row in rows)
 
 

@@ -20,7 +20,7 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "buckets": bucket properties.
 - "rights": the caller's own access key. `server/guard` responds, if the ring has authentication.
 - "groups", "groups named": oversized groups, without or with their names.
-- "aside PLACE": a page of the keys held for operator review (see `aside`).
+- "aside PLACE": a page of the keys held for operator review (see `quarantined_keys`).
 - "metrics": all metrics (see `server/metrics`).
 - "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/hot_keys`).
 - "compaction": the state of compaction. "compact" also starts one (see `server/reclaim`).
@@ -77,7 +77,7 @@ class Views(NamedTuple):
     gaps: Callable[[], reports.Losses]
     deleted: Callable[[], reports.Tombstones]
     deleted_key: Callable[[bytes], reports.KeyTombstone | None]
-    aside: Callable[[str], reports.AsidePage | reports.Error]  # takes a page cursor
+    quarantined_keys: Callable[[str], reports.AsidePage | reports.Error]  # takes a page cursor
     movers: tuple[Callable[[], list[reports.Transfer]], ...]  # components that transfer rows
     rate: Callable[[], int]  # bytes transferred in the last second
 
@@ -172,7 +172,7 @@ class Inspection:
         elif what.startswith("key "):
             answer = self._named_key(what[4:], message.actors)
         elif name == "aside":
-            answer = self._others.aside(argument)
+            answer = self._others.quarantined_keys(argument)
         elif what.startswith("bucket "):
             answer = self._bucket(*what.split(" ")[1:3])
         else:

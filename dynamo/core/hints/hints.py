@@ -318,7 +318,7 @@ class Hints:
         """Return whether any hints are pending for a partition."""
         return any(partition in partition_ids for partition_ids in self.partition_counts.values())
 
-    def set_aside(self, partition: int) -> int:
+    def quarantine_partition(self, partition: int) -> int:
         """Move a partition's hints aside for operator review and return their number."""
         records = list(self._store.scan(HINTS, *ring.partition_range(partition)))
         for storage_key, record in records:

@@ -178,7 +178,7 @@ class Replica:
         self.trees.change(storage_key, tree_hash(record), -1)
         self.expiry_index.drop(storage_key)
 
-    def set_aside(self, partition: int) -> int:
+    def quarantine_partition(self, partition: int) -> int:
         """Move a partition's rows aside for review, schedule a resync and return their number."""
         rows = 0
         for storage_key, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):

@@ -99,7 +99,7 @@ class Scrub:
             if size >= SLICE_BYTES:
                 break
         for storage_key in rotten:
-            self._set_aside(storage_key)
+            self._quarantine(storage_key)
         self.rows += rows
         self.stats["rows_scrubbed"] += rows
         if rows < rows_max and size < SLICE_BYTES:
@@ -107,7 +107,7 @@ class Scrub:
             self._end_space()
         return rows
 
-    def _set_aside(self, storage_key: bytes) -> None:
+    def _quarantine(self, storage_key: bytes) -> None:
         self.stats["rot_scrubbed"] += 1
         if _SPACES[self._space] == OBJECTS:
             self._replica.record(storage_key)

@@ -152,7 +152,7 @@ class Marks:
             # receive rows before it learns of a collection.
             self.lift(partition, mark + AHEAD)
         elif not self._settled and self._has_others(partition):
-            self._set_aside(partition)
+            self._quarantine(partition)
         elif self._settled and not self._replica.trust.lacks_quorum:
             return  # a running member took part in the sweep; check again next time
         self.answer(partition, mark)
@@ -175,8 +175,11 @@ class Marks:
         self.answer(partition, self.missed.pop(partition))
         self._cluster.turn.sync = True
 
-    def _set_aside(self, partition: int) -> None:
-        rows, hints = self._replica.set_aside(partition), self._hints.set_aside(partition)
+    def _quarantine(self, partition: int) -> None:
+        rows, hints = (
+            self._replica.quarantine_partition(partition),
+            self._hints.quarantine_partition(partition),
+        )
         if rows or hints:
             self.has_work = True
             self._replica.stats["rows_set_aside"] += rows

@@ -2,10 +2,10 @@
 
 A process has one of two kinds.
 
-*Taken alone*: writes accepted by a duplicate process before it yielded (see `duplicates`). A write
+*Unreplicated*: writes accepted by a duplicate process before it yielded (see `duplicates`). A write
 exists only here if its hints for all other replicas are still pending.
 
-*Set aside*: values that may have been deleted. The node missed a garbage collection because its
+*Quarantined*: values that may have been deleted. The node missed a garbage collection because its
 disk was outdated (`marks`) or it had been removed (`returning`). Once the partition is synced,
 values that the cluster already knows are dropped in the background. The rest wait for a command:
 
@@ -36,14 +36,14 @@ from dynamo.core.values.records import encode_record
 PAGE_ROWS = 5_000
 PAGE_BYTES = 4 << 20
 # Rows checked per step, and the pause afterwards that leaves time for client requests.
-LOOKED_AT, PAUSE_MS = 200, 20
-LET_GO = 1_000  # keys restored or purged per request; the caller repeats it
-AGAIN_MS = 5_000  # delay before rechecking partitions that were unsynced
+STEP_ROWS, PAUSE_MS = 200, 20
+BATCH_KEYS = 1_000  # keys restored or purged per request; the caller repeats it
+RECHECK_MS = 5_000  # delay before rechecking partitions that were unsynced
 
-Found = list[tuple[bytes, list[dvv.Value]]]
+KeyValues = list[tuple[bytes, list[dvv.Value]]]
 
 
-class Aside:
+class QuarantinedKeys:
     """Counts, lists, restores and purges the data kept for operator review."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -53,17 +53,17 @@ class Aside:
         self._hints = context.component(Hints)
         self._marks = context.component(Marks)
         self._cluster = context.component(ClusterState)
-        self.kept = 0  # quarantined keys, as of the last scan
+        self.count = 0  # quarantined keys, as of the last scan
         self._at = b""
         self._counted = 0  # quarantined keys found so far in the current scan
-        self._waits = False  # the current scan has met an unsynced partition
+        self._saw_unsynced = False  # the current scan has met an unsynced partition
         self._due_ms: int | None = 0
 
     # --- quarantined keys
 
     def put(self, storage_key: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
-        self.kept += quarantine_row(
+        self.count += quarantine_row(
             self._store, storage_key, encode_record(storage_key, dvv.encode(clock))
         )
         self._replica.purge(storage_key, record)
@@ -72,37 +72,37 @@ class Aside:
         """Count the kept rows and drop those that the cluster already has."""
         if self._marks.has_work:
             self._marks.has_work = False
-            self._begin(now_ms)
+            self._restart_scan(now_ms)
         if self._due_ms is None or now_ms < self._due_ms:
             return
-        rows = list(self._store.scan(ASIDE, self._at, None, LOOKED_AT))
+        rows = list(self._store.scan(ASIDE, self._at, None, STEP_ROWS))
         for storage_key, record in rows:
             if self._is_needed(storage_key, record):
                 self._counted += 1
             else:
                 self._store.delete(ASIDE, storage_key)
-        if len(rows) == LOOKED_AT:
+        if len(rows) == STEP_ROWS:
             self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
             return
-        self.kept = self._counted
-        waits = self._waits
-        self._begin(now_ms + AGAIN_MS)
+        self.count = self._counted
+        waits = self._saw_unsynced
+        self._restart_scan(now_ms + RECHECK_MS)
         if not waits:
             self._due_ms = None
 
-    def _begin(self, due_ms: int) -> None:
-        self._at, self._counted, self._waits, self._due_ms = b"", 0, False, due_ms
+    def _restart_scan(self, due_ms: int) -> None:
+        self._at, self._counted, self._saw_unsynced, self._due_ms = b"", 0, False, due_ms
 
     def _is_needed(self, storage_key: bytes, record: bytes) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         partition = partition_of_storage_key(storage_key)
         owner = self._cluster.name in self._cluster.table.ownerships[partition].current
         if owner and not self._replica.identity.counts_toward_r(partition):
-            self._waits = True
+            self._saw_unsynced = True
             return True
-        return has_live_value(self._unknown(storage_key, record))
+        return has_live_value(self._uncovered(storage_key, record))
 
-    def _unknown(self, storage_key: bytes, record: bytes) -> dvv.Clock:
+    def _uncovered(self, storage_key: bytes, record: bytes) -> dvv.Clock:
         return without_covered(
             clock_of(storage_key, record), dvv.decode(self._replica.obj(storage_key))
         )
@@ -114,7 +114,7 @@ class Aside:
     # --- operator interface
 
     @property
-    def keys(self) -> int:
+    def duplicate_writes(self) -> int:
         """How many of the first PAGE_ROWS hints hold writes that exist only here."""
         return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.given_up else 0
 
@@ -124,31 +124,33 @@ class Aside:
             start = bytes.fromhex(after)
         except ValueError:
             return {"error": f"{after[:40]!r} is not a valid page cursor"}
-        found, at = self._page(start, PAGE_ROWS)
+        rows, at = self._page(start, PAGE_ROWS)
         return {
-            "rows": [_told(storage_key, values) for storage_key, values in found],
+            "rows": [_row_report(storage_key, values) for storage_key, values in rows],
             "next": at.hex(),
         }
 
-    def _page(self, start: bytes, limit: int) -> tuple[Found, bytes]:
+    def _page(self, start: bytes, limit: int) -> tuple[KeyValues, bytes]:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
-        found: Found = []
+        rows: KeyValues = []
         count = size = 0
-        alone = self._duplicates.given_up
-        for storage_key, record in self._store.scan(HINTS if alone else ASIDE, start, None, limit):
+        is_duplicate = self._duplicates.given_up
+        for storage_key, record in self._store.scan(
+            HINTS if is_duplicate else ASIDE, start, None, limit
+        ):
             count, size, start = count + 1, size + len(record), storage_key + b"\0"
             own = (
-                self._alone(storage_key)
-                if alone
-                else dvv.values_of(self._unknown(storage_key, record))
+                self._unreplicated_values(storage_key)
+                if is_duplicate
+                else dvv.values_of(self._uncovered(storage_key, record))
             )
             if own:
-                found.append((storage_key, own))
+                rows.append((storage_key, own))
             if size >= PAGE_BYTES:
-                return found, start
-        return found, start if count == limit else b""
+                return rows, start
+        return rows, start if count == limit else b""
 
-    def _alone(self, storage_key: bytes) -> list[dvv.Value]:
+    def _unreplicated_values(self, storage_key: bytes) -> list[dvv.Value]:
         """Return the values written through this process, unless another replica has them."""
         row, partition, replica = (
             self._hints.row(storage_key),
@@ -183,17 +185,17 @@ class Aside:
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
         if what == "offer" and self._marks.missed:
             raise Refusal(f"{me} is still checking which keys were deleted: try again soon")
-        done = self._let_go(offer=what == "offer")
+        done = self._resolve_batch(offer=what == "offer")
         self._cluster.turn.sync = True
-        self.kept = max(0, self.kept - done)
-        self._begin(0)
+        self.count = max(0, self.count - done)
+        self._restart_scan(0)
         more = next(iter(self._store.scan(ASIDE, limit=1)), None) is not None
         return {"node": me, "keys": done, "more": more}
 
-    def _let_go(self, offer: bool) -> int:
+    def _resolve_batch(self, offer: bool) -> int:
         """Restore (if `offer`) or purge the next batch, and return the number of keys."""
         size = done = 0
-        for storage_key, record in list(self._store.scan(ASIDE, limit=LET_GO)):
+        for storage_key, record in list(self._store.scan(ASIDE, limit=BATCH_KEYS)):
             clock = clock_of(storage_key, record) if offer else []
             if clock:
                 self._replica.merge(
@@ -206,7 +208,7 @@ class Aside:
         return done
 
 
-def _told(storage_key: bytes, values: list[dvv.Value]) -> reports.AsideRow:
+def _row_report(storage_key: bytes, values: list[dvv.Value]) -> reports.AsideRow:
     alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
     return {
         "key": full_key_of(storage_key).hex(),

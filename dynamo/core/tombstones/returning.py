@@ -37,7 +37,7 @@ from dynamo.core.rows.quarantine import has_live_value, superseded_part, without
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
-from dynamo.core.tombstones.quarantined_keys import Aside
+from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
@@ -96,7 +96,7 @@ class Returning:
         self._config = context.config
         self._outbox = context.outbox
         self.stats = context.stats
-        self._aside = context.component(Aside)
+        self._quarantined_keys = context.component(QuarantinedKeys)
         self._marks = context.component(Marks)
         self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
@@ -117,7 +117,7 @@ class Returning:
         """Query the replicas and classify the rows once all have responded."""
         if not self._cluster.gone(self._cluster.name):
             return
-        if now_ms < self._due_ms and self._aside.kept == self._reported:
+        if now_ms < self._due_ms and self._quarantined_keys.count == self._reported:
             return
         self._due_ms = self._report_ms = self._report(now_ms)
         if not self._marks.missed:
@@ -145,19 +145,19 @@ class Returning:
 
     def _report(self, now_ms: int) -> int:
         """Report the quarantined key count to the members, for operators. Return when next due."""
-        if now_ms < self._report_ms and self._aside.kept == self._reported:
+        if now_ms < self._report_ms and self._quarantined_keys.count == self._reported:
             return self._report_ms
-        if self._aside.kept or self._reported:
+        if self._quarantined_keys.count or self._reported:
             for name in self._cluster.table.names:
                 if self._detector.state(name) == UP:
                     self._outbox.append((name, self._question(0, 0, [])))
-        self._reported = self._aside.kept
+        self._reported = self._quarantined_keys.count
         return now_ms + REPORT_MS
 
     def _question(self, req: int, partition: int, keys: list[bytes]) -> Message:
         wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
         ver, phase = self._cluster.table.ownerships[partition].epoch
-        mark, kept = self._marks.took_part(partition), self._aside.kept
+        mark, kept = self._marks.took_part(partition), self._quarantined_keys.count
         return m.AskDeleted(req, wait_ms, partition, ver, phase, mark, kept, keys)
 
     # --- one page ---------------------------------------------------------------------------------
@@ -256,7 +256,7 @@ class Returning:
             if has_live_value(left):
                 # Unless the key was deleted, keep the whole row. If values that the replicas still
                 # hold were removed, a restore would supersede them.
-                self._aside.put(storage_key, record, left if deleted else mine)
+                self._quarantined_keys.put(storage_key, record, left if deleted else mine)
                 self._leave_tombstones(storage_key, mine)
                 self.stats["rows_set_aside"] += 1
             elif deleted:

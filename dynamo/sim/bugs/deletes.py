@@ -106,7 +106,7 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     patcher.set(TombstoneGC, "_stands", _stands)
     # Either of these would prevent the failure.
     patcher.set(Hints, "has_pending", lambda self, partition: False)
-    patcher.set(Marks, "_set_aside", lambda self, partition: None)
+    patcher.set(Marks, "_quarantine", lambda self, partition: None)
 
 
 class _Sunny:
@@ -135,7 +135,7 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
 @bug("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
 def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
-    patcher.set(Marks, "_set_aside", lambda self, partition: None)
+    patcher.set(Marks, "_quarantine", lambda self, partition: None)
 
 
 @bug("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)

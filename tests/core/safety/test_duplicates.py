@@ -159,7 +159,7 @@ def test_original_wins_after_both_served_during_a_network_partition():
     ring.run(400)
     assert ring.serving("n3") == ["n3"]
     assert copy.inspection.status()["taken_alone"] == 1
-    (row,) = copy.aside.page("")["rows"]
+    (row,) = copy.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
     ring.settle()
     assert ring.read("n1", "k1") == []
@@ -181,7 +181,7 @@ def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
     ring.run(400)
     assert ring.serving("n3") == ["n3"]
-    (row,) = copy.aside.page("")["rows"]
+    (row,) = copy.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
 

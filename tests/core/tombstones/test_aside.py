@@ -195,9 +195,9 @@ def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
     hand.start(second)
     hand.run(100)
     hand.settle(6_000)
-    aside = hand.nodes[second].aside
-    assert [bytes.fromhex(row["key"])[8:] for row in aside.page("")["rows"]] == [b"ends"]
-    assert aside.kept == 1
+    quarantined = hand.nodes[second].quarantined_keys
+    assert [bytes.fromhex(row["key"])[8:] for row in quarantined.page("")["rows"]] == [b"ends"]
+    assert quarantined.count == 1
     assert hand.read(second, "stays") == ["v"]
 
 
@@ -215,7 +215,7 @@ def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
     hand.start("n1")
     hand.run(2_500)
     assert hand.read("n1", "stays") == ["v"]
-    assert hand.nodes["n1"].aside.page("")["rows"] == []
+    assert hand.nodes["n1"].quarantined_keys.page("")["rows"] == []
 
 
 def test_hint_set_aside_by_an_older_release_is_listed() -> None:
@@ -230,7 +230,7 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     hand.kill("n1")
     hand.start("n1")
     hand.run(200)
-    (row,) = hand.nodes["n1"].aside.page("")["rows"]
+    (row,) = hand.nodes["n1"].quarantined_keys.page("")["rows"]
     assert row["key"] == hand.full("other").hex()
     assert not quarantine_row(store, storage_key, encode_record(storage_key, obj)), (
         "only one row is kept per key"
@@ -241,23 +241,23 @@ def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.PAGE_ROWS", 5)
-    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.LET_GO", 7)
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 7)
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
         hand.nodes[name].deletions.forget(0)
     hand.reunite()
-    aside = hand.nodes["n5"].aside
-    assert "error" in aside.page("no hex")
+    quarantined = hand.nodes["n5"].quarantined_keys
+    assert "error" in quarantined.page("no hex")
     found, after = [], ""
     while True:
-        page = aside.page(after)
+        page = quarantined.page(after)
         assert len(page["rows"]) <= 5
         found += page["rows"]
         if not (after := page["next"]):
             break
-    assert len(found) == aside.kept >= len(NEW)
+    assert len(found) == quarantined.count >= len(NEW)
     asked = 1
-    while aside.change({"do": "offer"})["more"]:
+    while quarantined.change({"do": "offer"})["more"]:
         asked += 1
     assert asked == -(-len(found) // 7)
     hand.run(8_000)

@@ -291,12 +291,12 @@ class Model:
     def check(self) -> None:
         hand = self.hand
         shown = {value: key for key in self.contexts for value in hand.read(hand.rest[0], key)}
-        aside = {key for name in hand.cut for key in hand.listed(name)}
+        quarantined = {key for name in hand.cut for key in hand.listed(name)}
         assert not self.deleted & shown.keys()
-        again = [value for value in self.replaced & shown.keys() if shown[value] not in aside]
+        again = [value for value in self.replaced & shown.keys() if shown[value] not in quarantined]
         assert not again, "a superseded value returned, and its key is not quarantined"
         over = {*shown, *self.deleted, *self.replaced, *self.doubtful}
-        lost = [v for v, key in self.acked.items() if v not in over and key not in aside]
+        lost = [v for v, key in self.acked.items() if v not in over and key not in quarantined]
         assert not lost, "acknowledged values are neither in the ring nor quarantined"
 
 

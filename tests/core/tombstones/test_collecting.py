@@ -261,9 +261,9 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     hand.settle()
     assert [hand.read(name) for name in hand.owners()] == [[], [], []]
     assert hand.read(second, "k2") == ["kept"]
-    aside = hand.stores[second].get(ASIDE, hand.storage_key())
-    assert aside is not None, "an operator can still inspect the row"
-    assert b"v" in aside[CHECKSUM_BYTES:]
+    quarantined = hand.stores[second].get(ASIDE, hand.storage_key())
+    assert quarantined is not None, "an operator can still inspect the row"
+    assert b"v" in quarantined[CHECKSUM_BYTES:]
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
