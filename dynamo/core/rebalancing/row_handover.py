@@ -62,12 +62,12 @@ FRESH_MS = 2_000
 WAIT_MS = 200  # polling interval for conditions that no message signals
 # Interval between scans for rows of unowned partitions; ring changes also trigger one. Drops are
 # logged together, once the ring has been stable for this long.
-LOOK_MS = 5_000
+SCAN_MS = 5_000
 SHOWN_MAX = 64
 STALLED_MS = 60_000  # a handover that a replica blocks for this long is reported as stalled
 
 
-class _Walk:
+class _ReplicaProgress:
     """The progress of handing one partition to one replica."""
 
     __slots__ = (
@@ -75,13 +75,13 @@ class _Walk:
         "bytes",
         "done_ms",
         "due_ms",
+        "ids_sent",
         "objs",
         "page",
         "req",
         "rows",
         "store",
         "todo",
-        "told",
         "why",
     )
 
@@ -100,13 +100,13 @@ class _Walk:
         self.rows = 0  # rows in the pages before `at`
         self.bytes = 0  # object bytes sent
         self.store = 0  # id of the store that confirmed the pages
-        self.told = False  # the superseded put ids have been sent (O6)
+        self.ids_sent = False  # the superseded put ids have been sent (O6)
         self.req = 0  # the request in flight, or 0
         self.due_ms = 0  # its deadline, or when to send the next one
         self.done_ms = -1  # when everything was confirmed, or -1
 
 
-class _Orphan:
+class _Handover:
     """A partition to hand over, with its ownership record and its Merkle root at the start."""
 
     __slots__ = ("ownership", "partition", "root", "since_ms", "walks", "why")
@@ -116,7 +116,7 @@ class _Orphan:
         self.ownership = ownership
         self.root = root
         self.since_ms = now_ms
-        self.walks = {name: _Walk(partition) for name in ownership.current}
+        self.walks = {name: _ReplicaProgress(partition) for name in ownership.current}
         self.why = ""
 
 
@@ -137,12 +137,12 @@ class RowHandover:
         self._trees = self._replica.trees
         self._seq = context.request_id_base | RequestIds.ROW_HANDOVER
         self._now_ms = 0
-        self._partitions: dict[int, _Orphan] = {}
+        self._handovers: dict[int, _Handover] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)
         self._dropped = [0, 0]  # dropped partitions and rows, not yet logged
         self._free_ms = 0  # the rate limit delays objects until this time
         self._seen = -1
-        self._look_due_ms = 0
+        self._scan_due_ms = 0
         self._due_ms = 0
 
     # --- finding partitions to hand over
@@ -154,42 +154,42 @@ class RowHandover:
         seen = table.changes + cluster.membership_version  # both only grow
         if now_ms < self._due_ms and seen == self._seen:
             return
-        if now_ms >= self._look_due_ms and self._dropped[0]:
+        if now_ms >= self._scan_due_ms and self._dropped[0]:
             partitions, rows = self._dropped
             self._cluster.events.append(
                 ("dropped", f"{partitions:,} partitions with {rows:,} rows")
             )
             self._dropped = [0, 0]
-        if seen != self._seen or now_ms >= self._look_due_ms:
+        if seen != self._seen or now_ms >= self._scan_due_ms:
             self._seen = seen
-            self._look_due_ms = now_ms + LOOK_MS
-            self._look(now_ms)
+            self._scan_due_ms = now_ms + SCAN_MS
+            self._scan(now_ms)
         busy = 0
-        self._due_ms = self._look_due_ms
-        for orphan in list(self._partitions.values()):
-            if self._work(orphan, now_ms, busy < self._config.transfer_arcs):
+        self._due_ms = self._scan_due_ms
+        for handover in list(self._handovers.values()):
+            if self._advance(handover, now_ms, busy < self._config.transfer_arcs):
                 busy += 1
 
-    def _look(self, now_ms: int) -> None:
+    def _scan(self, now_ms: int) -> None:
         cluster = self._cluster
         desired = cluster.desired_statuses.get(cluster.name)
         if desired is not None and desired.status == REMOVED and desired.flags & DISCARD:
             self._discard()
         # A partition whose tree is being rebuilt keeps its handover progress.
-        found = {
+        handovers = {
             partition: known
-            for partition, known in self._partitions.items()
+            for partition, known in self._handovers.items()
             if partition in self._trees.unknown
         }
         for partition, root in self._trees.roots().items():
             ownership = cluster.table.ownerships[partition]
             if cluster.name in cluster.table.writers(partition) or not ownership.current:
                 continue
-            known = self._partitions.get(partition)
+            known = self._handovers.get(partition)
             if known is None or known.ownership != ownership:
-                known = _Orphan(partition, ownership, root, now_ms)
-            found[partition] = known
-        self._partitions = found
+                known = _Handover(partition, ownership, root, now_ms)
+            handovers[partition] = known
+        self._handovers = handovers
         for req in [
             req for req, (partition, name) in self._sent.items() if self._walk(req) is None
         ]:
@@ -203,41 +203,43 @@ class RowHandover:
             self._hints.discard()
             self._marks.has_work = True
 
-    def _walk(self, req: int) -> _Walk | None:
+    def _walk(self, req: int) -> _ReplicaProgress | None:
         """Return the walk that a request belongs to, or None if the walk has restarted since."""
         partition, name = self._sent.get(req, (-1, ""))
-        orphan = self._partitions.get(partition)
-        walk = orphan.walks.get(name) if orphan is not None else None
+        handover = self._handovers.get(partition)
+        walk = handover.walks.get(name) if handover is not None else None
         return walk if walk is not None and walk.req == req else None
 
     # --- one partition
 
-    def _work(self, orphan: _Orphan, now_ms: int, may_send: bool) -> bool:
+    def _advance(self, handover: _Handover, now_ms: int, may_send: bool) -> bool:
         """Advance a partition's handover, and return whether it has a request in flight."""
-        partition = orphan.partition
+        partition = handover.partition
         if not self._trees.known(partition):
-            orphan.why = "its Merkle tree is being rebuilt"
+            handover.why = "its Merkle tree is being rebuilt"
             return False
         if partition in self._marks.missed:
-            orphan.why = "checking which keys were deleted since the removal"
+            handover.why = "checking which keys were deleted since the removal"
             self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
             return False
-        if self._trees.root(partition) != orphan.root:  # O2
-            self._begin_anew(orphan)
-        ownership = orphan.ownership
+        if self._trees.root(partition) != handover.root:  # O2
+            self._restart(handover)
+        ownership = handover.ownership
         if ownership.next:
-            orphan.why = "the partition is being moved"
+            handover.why = "the partition is being moved"
             return False
-        orphan.why = "" if may_send else "queued behind other partitions"
-        for name, walk in orphan.walks.items():
-            self._step(orphan, name, walk, now_ms, may_send)
+        handover.why = "" if may_send else "queued behind other partitions"
+        for name, walk in handover.walks.items():
+            self._step(handover, name, walk, now_ms, may_send)
             if walk.done_ms < 0 and self._detector.state(name) == UP and (may_send or walk.req):
                 self._due_ms = min(self._due_ms, max(walk.due_ms, now_ms))
-        if all(walk.done_ms >= 0 for walk in orphan.walks.values()):
-            self._finish(orphan, now_ms)
-        return any(walk.req for walk in orphan.walks.values())
+        if all(walk.done_ms >= 0 for walk in handover.walks.values()):
+            self._finish(handover, now_ms)
+        return any(walk.req for walk in handover.walks.values())
 
-    def _step(self, orphan: _Orphan, name: str, walk: _Walk, now_ms: int, may_send: bool) -> None:
+    def _step(
+        self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int, may_send: bool
+    ) -> None:
         if walk.req and now_ms >= walk.due_ms:
             del self._sent[walk.req]
             walk.req = 0
@@ -251,28 +253,28 @@ class RowHandover:
         elif state != UP:
             walk.why = f"{name} is {state}"
         else:
-            self._send(orphan, name, walk, now_ms)
+            self._send(handover, name, walk, now_ms)
 
-    def _begin_anew(self, orphan: _Orphan) -> None:
+    def _restart(self, handover: _Handover) -> None:
         self.stats["orphans_changed"] += 1
-        orphan.root = self._trees.root(orphan.partition)
-        for walk in orphan.walks.values():
+        handover.root = self._trees.root(handover.partition)
+        for walk in handover.walks.values():
             self._sent.pop(walk.req, None)
-            walk.begin(orphan.partition)
+            walk.begin(handover.partition)
 
-    def _finish(self, orphan: _Orphan, now_ms: int) -> None:
+    def _finish(self, handover: _Handover, now_ms: int) -> None:
         """Drop a partition that all replicas have confirmed, unless it is still in use."""
-        partition = orphan.partition
+        partition = handover.partition
         if any(op.partition == partition for op in self._operations.pending.values()):  # O3
-            orphan.why = "an operation on the partition is in flight"
+            handover.why = "an operation on the partition is in flight"
         elif self._hints.has_pending(partition):
-            orphan.why = "the partition's hints must be delivered first"
+            handover.why = "the partition's hints must be delivered first"
         else:
-            self._drop(orphan, now_ms)
+            self._drop(handover, now_ms)
         self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
 
-    def _drop(self, orphan: _Orphan, now_ms: int) -> None:
-        walks = list(orphan.walks.values())
+    def _drop(self, handover: _Handover, now_ms: int) -> None:
+        walks = list(handover.walks.values())
         stale = [walk for walk in walks if now_ms - walk.done_ms > FRESH_MS]
         for walk in stale:  # O4: renew the confirmation with an empty offer
             walk.done_ms = -1
@@ -280,16 +282,16 @@ class RowHandover:
         if not stale:
             # The root did not change while the pages were read, so this count is exact.
             rows = walks[0].rows
-            self._replica.drop(orphan.partition)
+            self._replica.drop(handover.partition)
             self.stats["arcs_dropped"] += 1
             self._dropped = [self._dropped[0] + 1, self._dropped[1] + rows]
-            del self._partitions[orphan.partition]
+            del self._handovers[handover.partition]
 
-    def _send(self, orphan: _Orphan, name: str, walk: _Walk, now_ms: int) -> None:
+    def _send(self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int) -> None:
         objs, size = [], 0
-        last = walk.at >= ring.partition_range(orphan.partition)[1] and not walk.todo
-        dead = self._dead(orphan.partition) if last else []
-        walk.told = last
+        last = walk.at >= ring.partition_range(handover.partition)[1] and not walk.todo
+        superseded_ids = self._superseded_ids(handover.partition) if last else []
+        walk.ids_sent = last
         if walk.todo and now_ms < self._free_ms:
             walk.due_ms = self._free_ms
             walk.why = "limited by transfer_bytes_per_s"
@@ -303,8 +305,8 @@ class RowHandover:
         page: list[list[bytes]] = []
         walk.page = None
         if len(objs) == len(walk.todo):
-            page = self._page(orphan.partition, walk)
-        if self._trees.root(orphan.partition) != orphan.root:
+            page = self._page(handover.partition, walk)
+        if self._trees.root(handover.partition) != handover.root:
             return  # a corrupt row was just found and quarantined
         self._seq += 1
         walk.req = self._seq
@@ -314,17 +316,17 @@ class RowHandover:
         walk.bytes += size
         rate = self._config.transfer_bytes_per_s
         self._free_ms = max(self._free_ms, now_ms) + size * 1_000 // rate
-        self._sent[walk.req] = (orphan.partition, name)
+        self._sent[walk.req] = (handover.partition, name)
         self.stats["offers"] += 1
-        ver, phase = orphan.ownership.epoch
-        evidence = (self._marks.took_part(orphan.partition), walk.store, dead)
-        offer = m.Offer(walk.req, wait_ms, orphan.partition, ver, phase, page, objs, *evidence)
+        ver, phase = handover.ownership.epoch
+        evidence = (self._marks.took_part(handover.partition), walk.store, superseded_ids)
+        offer = m.Offer(walk.req, wait_ms, handover.partition, ver, phase, page, objs, *evidence)
         self._outbox.append((name, offer))
 
-    def _dead(self, partition: int) -> list[bytes]:
+    def _superseded_ids(self, partition: int) -> list[bytes]:
         return self._replica.ids.ids_of([partition]).get(partition, [])
 
-    def _page(self, partition: int, walk: _Walk) -> list[list[bytes]]:
+    def _page(self, partition: int, walk: _ReplicaProgress) -> list[list[bytes]]:
         """Return the next page of checksums, limited by row count and bytes read."""
         end = ring.partition_range(partition)[1]
         page: list[list[bytes]] = []
@@ -349,7 +351,7 @@ class RowHandover:
         walk = self._walk(req)
         if walk is None or self._sent[req][1] != sender:
             return
-        orphan = self._partitions[self._sent[req][0]]
+        handover = self._handovers[self._sent[req][0]]
         keys = walk.page[1] if walk.page is not None else {}
         if not all(
             type(storage_key) is bytes and storage_key in keys for storage_key in message.want
@@ -367,12 +369,12 @@ class RowHandover:
             return
         if walk.store not in (0, message.store):  # O4
             self.stats["offers_forgotten"] += 1
-            walk.begin(orphan.partition)
+            walk.begin(handover.partition)
             return
         walk.store = message.store
-        self._confirm(orphan, walk, message.want)
+        self._confirm(handover, walk, message.want)
 
-    def _confirm(self, orphan: _Orphan, walk: _Walk, want: list[bytes]) -> None:
+    def _confirm(self, handover: _Handover, walk: _ReplicaProgress, want: list[bytes]) -> None:
         self.stats["orphans_pushed"] += walk.objs
         del walk.todo[: walk.objs]
         walk.objs = 0
@@ -381,8 +383,8 @@ class RowHandover:
             walk.rows += len(keys)
             walk.todo.extend(want)
             walk.page = None
-        whole = walk.at >= ring.partition_range(orphan.partition)[1] and not walk.todo
-        if whole and (walk.told or not self._dead(orphan.partition)):
+        whole = walk.at >= ring.partition_range(handover.partition)[1] and not walk.todo
+        if whole and (walk.ids_sent or not self._superseded_ids(handover.partition)):
             walk.done_ms = self._now_ms
 
     # --- offers from other nodes
@@ -455,25 +457,27 @@ class RowHandover:
 
         "to" names that replica only if it is receiving rows. Most already have them.
         """
-        found: list[reports.Transfer] = []
-        for orphan in list(self._partitions.values())[:SHOWN_MAX]:
-            name, walk = min(orphan.walks.items(), key=lambda it: (it[1].done_ms >= 0, it[1].rows))
-            found.append(
+        transfers: list[reports.Transfer] = []
+        for handover in list(self._handovers.values())[:SHOWN_MAX]:
+            name, walk = min(
+                handover.walks.items(), key=lambda it: (it[1].done_ms >= 0, it[1].rows)
+            )
+            transfers.append(
                 {
                     "what": "drop",
-                    "arc": orphan.partition,
+                    "arc": handover.partition,
                     "from": [self._cluster.name],
                     "to": name if walk.bytes else "",
-                    "phase": orphan.ownership.phase,
+                    "phase": handover.ownership.phase,
                     "rows": walk.rows,
-                    "bytes": sum(it.bytes for it in orphan.walks.values()),
-                    "since_ms": self._now_ms - orphan.since_ms,
-                    "why": orphan.why or walk.why,
-                    "stalled": bool(walk.why) and self._now_ms - orphan.since_ms > STALLED_MS,
+                    "bytes": sum(it.bytes for it in handover.walks.values()),
+                    "since_ms": self._now_ms - handover.since_ms,
+                    "why": handover.why or walk.why,
+                    "stalled": bool(walk.why) and self._now_ms - handover.since_ms > STALLED_MS,
                     "retry_ms": max(0, walk.due_ms - self._now_ms),
                 }
             )
-        return found
+        return transfers
 
     def next_due_ms(self) -> int:
         """Return when `run` next has work, unless a message arrives first."""

@@ -206,9 +206,9 @@ def dropped_before_proof(patcher: Patcher) -> None:
     """A former owner drops its rows without handing them off."""
 
     def step(
-        self: RowHandover, orphan: Any, name: str, walk: Any, now_ms: int, may_send: bool
+        self: RowHandover, handover: Any, name: str, walk: Any, now_ms: int, may_send: bool
     ) -> None:
-        walk.rows = len(list(self._store.scan(OBJECTS, *ring.partition_range(orphan.partition))))
+        walk.rows = len(list(self._store.scan(OBJECTS, *ring.partition_range(handover.partition))))
         walk.done_ms = now_ms
 
     patcher.set(RowHandover, "_step", step)
@@ -230,10 +230,10 @@ def orphan_dropped_when_one_owner_confirmed(patcher: Patcher) -> None:
     """A former owner drops its rows after only one replica has confirmed them."""
     real = RowHandover._confirm
 
-    def confirm(self: RowHandover, orphan: Any, walk: Any, want: list[bytes]) -> None:
-        real(self, orphan, walk, want)
+    def confirm(self: RowHandover, handover: Any, walk: Any, want: list[bytes]) -> None:
+        real(self, handover, walk, want)
         if walk.done_ms >= 0:
-            for other in orphan.walks.values():
+            for other in handover.walks.values():
                 self._sent.pop(other.req, None)
                 other.req, other.rows, other.done_ms = 0, walk.rows, walk.done_ms
 

@@ -129,7 +129,7 @@ def hint_kept_as_an_own_row(patcher: Patcher) -> None:
         self._replica.merge(partition_of_storage_key(storage_key), storage_key, obj)
         return True
 
-    patcher.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
+    patcher.set(RowHandover, "_scan", lambda self, now_ms: None)  # or this would hand it over
 
     patcher.set(Hints, "add", take)
 

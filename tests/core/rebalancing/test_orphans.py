@@ -12,7 +12,7 @@ from dynamo.core.base.background_requests import RESEND_MS
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, DesiredStatus
-from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RowHandover
+from dynamo.core.rebalancing.row_handover import FRESH_MS, SCAN_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -209,7 +209,7 @@ def test_rows_are_kept_while_a_replica_is_down(hand):
 def test_checker_detects_a_drop_before_confirmation(hand, monkeypatch):
     """With an injected bug, this file's check of O1 must fail."""
 
-    def believe(self, orphan, name, walk, now_ms, may_send):
+    def believe(self, handover, name, walk, now_ms, may_send):
         walk.done_ms = now_ms
 
     monkeypatch.setattr(RowHandover, "_step", believe)
@@ -586,9 +586,9 @@ def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
     hand = Ring(monkeypatch, partitions=16)
     hand.fill(100)
     hand.give(*NEW, partition_ids=tuple(range(9)))
-    hand.run(LOOK_MS // 2)
+    hand.run(SCAN_MS // 2)
     hand.give(*NEW)
-    hand.run(LOOK_MS + 200)
+    hand.run(SCAN_MS + 200)
     told = [event for event in hand.nodes["n1"].events if event[0] == "dropped"]
     assert told == [("dropped", "16 partitions with 100 rows")]
 
