@@ -445,7 +445,7 @@ class Node:
     def _has_background_work(self) -> bool:
         """Return whether any background component has unprocessed changes."""
         return bool(
-            self.cluster.moved
+            self.cluster.changed_partitions
             or self.detector.came_up
             or self.replica.identity.has_work
             or self.hints.has_work

@@ -5,8 +5,8 @@ would return stale values and accept writes that never reach the ring. It theref
 handshakes of its outgoing connections:
 
     accepted   by at least half of the peers that responded: the node serves (a peer may lag)
-    rejected   by a majority: see `bar`. The node retries every PEER_RETRY_MS, because a joining
-               node's key may not have reached all members yet
+    rejected   by a majority: the node blocks requests, and retries every PEER_RETRY_MS, because a
+               joining node's key may not have reached all members yet
     no result  a failed or hung connection is inconclusive, so an isolated node serves
 
 Peers whose own keys are revoked are not counted, because their key lists are out of date.
@@ -133,8 +133,8 @@ class Refusals:
         age_ms = now_ms - self._began_ms
         self.due_ms = now_ms + (LOOK_MS if age_ms >= ANSWER_MS else 0)
         text = self._why_closed(age_ms)
-        if text != self._cluster.bars.get(BAR, ""):
-            self._cluster.bar(BAR, text)
+        if text != self._cluster.block_reasons.get(BAR, ""):
+            self._cluster.block_requests(BAR, text)
 
     def _why_closed(self, age_ms: int) -> str:
         name = self._cluster.name
@@ -152,7 +152,11 @@ class Refusals:
             )
         if refused or accepted:
             return ""
-        if age_ms < HOLD_MS and self._cluster.closed is not None and BAR not in self._cluster.bars:
+        if (
+            age_ms < HOLD_MS
+            and self._cluster.closed is not None
+            and BAR not in self._cluster.block_reasons
+        ):
             return ""  # the node is already closed to clients
         if any(knock.may_answer(age_ms) for knock in heard):
             return f"{name} has just started, and has not authenticated with another node yet"

@@ -120,9 +120,9 @@ def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     record = cluster.records["n4"]._replace(incarnation=7, host="elsewhere")
-    assert cluster.take_all([("n/n4", (*record, "more")), ("z/n4", (1, "new"))]) == (1, 1)
+    assert cluster.merge_all([("n/n4", (*record, "more")), ("z/n4", (1, "new"))]) == (1, 1)
     assert cluster.records["n4"] == record
-    assert not cluster.take("n/n4", (*record, "more")), "told again, it is no news"
+    assert not cluster.merge("n/n4", (*record, "more")), "told again, it is no news"
     hand.run(100)
     assert {node.cluster.records["n4"].host for node in hand.nodes.values()} == {"127.0.0.1"}, (
         "n4 has refuted it: everybody understands everybody"

@@ -62,7 +62,7 @@ class Listener:
             self.left = 2_000
             self.cluster = next(iter(ManualRing().nodes.values())).cluster
         self.left -= 1
-        return not self.cluster.take_all([entry])[1]
+        return not self.cluster.merge_all([entry])[1]
 
 
 LISTENER = Listener()

@@ -143,7 +143,7 @@ class Rig:
         self.settings = load(directory / "n1.toml", {})
         self.node = StubNode(self.settings)
         for name, key in self.settings.ring_keys.items():
-            self.node.cluster.take(f"k/{name}", key)
+            self.node.cluster.merge(f"k/{name}", key)
         self.node.cluster.confirm()
         self.server = Server(self.settings, self.node)
         self.server.open()

@@ -161,8 +161,8 @@ def test_one_accepting_peer_does_not_outweigh_two_rejections(rig: Rig) -> None:
 
 
 def test_verdict_of_a_revoked_peer_is_ignored(rig: Rig) -> None:
-    rig.cluster.take("k/n2", (2, (), ()))
-    rig.cluster.take(
+    rig.cluster.merge("k/n2", (2, (), ()))
+    rig.cluster.merge(
         "n/n2", (5, "127.0.0.1", 7002, int(rig.others[0].place.rpartition(":")[2]), "")
     )
     rig.says(LET_IN, REFUSED, None)
@@ -206,7 +206,7 @@ def test_node_stops_serving_when_it_learns_of_its_own_revocation(rig: Rig) -> No
     rig.says(LET_IN, LET_IN, LET_IN)
     rig.reach_all()
     rig.until(lambda: rig.cluster.closed is None)
-    rig.cluster.take("k/n1", (2, (), ()))
+    rig.cluster.merge("k/n1", (2, (), ()))
     rig.until(lambda: rig.why_closed == "the key of n1 was revoked: use another node")
 
 

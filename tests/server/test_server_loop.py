@@ -300,7 +300,7 @@ def test_frames_of_a_boot_known_to_have_ended_are_always_dropped(
     """
     clock = [1_000_000]
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
-    rig.node.cluster.take("l/n2", (6, 77))
+    rig.node.cluster.merge("l/n2", (6, 77))
     push = rig.peer_out()
     # (5, 77) is the same process as (6, 77), before its boot number was raised.
     for seq, (number, ident) in enumerate(((6, 77), (5, 77), (5, 78), (7, 79))):
@@ -522,10 +522,10 @@ def test_peer_gets_a_send_queue_when_discovered_and_a_new_one_when_it_moves(rig:
     rig.node.outbox.append(("n3", PING))
     rig.server.turn(0)
     assert rig.node.stats["frames_blocked"] == 1, "nobody knows n3"
-    cluster.take("n/n3", record(old.port))
+    cluster.merge("n/n3", record(old.port))
     assert old.hears("n3", m.Ping(2))
     first = peers._queues["n3"].socket
-    cluster.take("n/n3", record(new.port, 2))
+    cluster.merge("n/n3", record(new.port, 2))
     assert new.hears("n3", m.Ping(3))
     assert first.closed
     assert sorted(peers._queues) == ["n2", "n3"]
@@ -533,11 +533,11 @@ def test_peer_gets_a_send_queue_when_discovered_and_a_new_one_when_it_moves(rig:
 
 def test_backlog_follows_a_peer_to_its_new_address(rig: Rig) -> None:
     cluster, new = rig.node.cluster, Place(rig)
-    cluster.take("n/n3", record(free_ports(1)[0]))
+    cluster.merge("n/n3", record(free_ports(1)[0]))
     for seq in range(3):
         rig.node.outbox.append(("n3", m.Ping(seq)))
         rig.server.turn(0)
-    cluster.take("n/n3", record(new.port, 2))
+    cluster.merge("n/n3", record(new.port, 2))
     assert [rig.receive(new.socket)[3] for _ in range(3)] == [[m.Ping(seq)] for seq in range(3)]
 
 
@@ -547,12 +547,12 @@ def test_removed_node_gets_replies_over_a_temporary_connection(
     clock = [1_000_000]
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
     cluster, peers, place = rig.node.cluster, rig.server._peers, Place(rig)
-    cluster.take("n/n3", record(place.port))
+    cluster.merge("n/n3", record(place.port))
     assert place.hears("n3", m.Ping(1))
     rig.send_peer(PING)  # n2 is not listening, so the frame is queued
     assert len(peers.polled) == 1
-    cluster.take("w/n3", (1, REMOVED, 1, 0))
-    cluster.take("w/n2", (2, REMOVED, 1, 0))
+    cluster.merge("w/n3", (1, REMOVED, 1, 0))
+    cluster.merge("w/n2", (2, REMOVED, 1, 0))
     rig.server.turn(0)
     assert (peers._queues, peers.polled) == ({}, [])
     assert place.hears("n3", m.Ping(2))
@@ -567,14 +567,14 @@ def test_a_seed_is_reached_by_its_address_until_its_name_is_known(rig: Rig) -> N
     seed = f"@127.0.0.1:{place.port}"
     assert place.hears(seed, GOSSIP)
     assert (list(peers._visits), sorted(peers._queues)) == ([seed], ["n2"])
-    rig.node.cluster.take("n/n3", record(place.port))
+    rig.node.cluster.merge("n/n3", record(place.port))
     assert place.hears(seed, GOSSIP)
     assert (list(peers._visits), sorted(peers._queues)) == ([], ["n2", "n3"])
 
 
 @pytest.mark.parametrize("host", ["", "not a host", "a:b:c", "*"])
 def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> None:
-    rig.node.cluster.take("n/n3", (1, host, 7001, 7101, ""))
+    rig.node.cluster.merge("n/n3", (1, host, 7001, 7101, ""))
     rig.node.outbox += [("n3", PING), (f"@{host}:7101", GOSSIP)]
     rig.server.turn(0)
     assert rig.answers()
@@ -618,12 +618,12 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     say(5, 1)
     say(4, 2)
     ghosts(1)
-    cluster.take("n/n3", record(free_ports(1)[0]))
-    cluster.take("w/n3", (1, IN, 1, 0))
+    cluster.merge("n/n3", record(free_ports(1)[0]))
+    cluster.merge("w/n3", (1, IN, 1, 0))
     rig.server.turn(0)
     say(4, 3)
     ghosts(2)
-    cluster.take("w/n3", (2, REMOVED, 1, 0))
+    cluster.merge("w/n3", (2, REMOVED, 1, 0))
     rig.server.turn(0)
     say(4, 4)
     ghosts(3)
@@ -641,7 +641,7 @@ def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: 
     rig.receive(client)
     push.send(frames.encode_frame(rig.tag, "n3", 1, 0, [PING]))
     rig.turn_until(lambda: rig.node.stats["frames_blocked"] == 1)
-    rig.node.cluster.take("n/n3", record(place.port))
+    rig.node.cluster.merge("n/n3", record(place.port))
     rig.node.outbox += [("n3", PING), (f"@127.0.0.1:{place.port}", GOSSIP)]
     rig.server.turn(0)
     rig.server.turn(0)
@@ -658,7 +658,7 @@ def test_membership_and_serving_changes_are_each_logged_once(
     def said(*items: tuple[str, tuple[Any, ...]]) -> list[str]:
         caplog.clear()
         for key, item in items:
-            cluster.take(key, item)
+            cluster.merge(key, item)
         rig.server.turn(0)
         rig.server.turn(0)
         return [record.getMessage() for record in caplog.records]

@@ -329,7 +329,7 @@ class Changes:
             held, meant = cluster.desired_statuses.get(name), made.get(name)
             if held is None or meant is None:
                 continue
-            if cluster.gone(name):
+            if cluster.has_departed(name):
                 kept.append(f"{name} is out of the ring, and can rejoin only with an empty disk")
             elif (held.status, held.weight) != (meant.status, meant.weight):
                 kept.append(f"{name} has been changed again since then")

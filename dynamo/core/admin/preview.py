@@ -142,7 +142,9 @@ class Preview:
         """Return whether the node is permanently out after this commit, even if only SUSPECT
         now."""
         desired = self._decision.desired_statuses.get(name)
-        return self._cluster.gone(name) or (desired is not None and desired.status == REMOVED)
+        return self._cluster.has_departed(name) or (
+            desired is not None and desired.status == REMOVED
+        )
 
     def _moving(self) -> list[tuple[int, tuple[Owners, Owners]]]:
         decision = self._decision

@@ -141,7 +141,9 @@ class RingView:
             if self._too_few(current):
                 few += 1
                 gone += [
-                    n for n in current if self._cluster.gone(n) and not self._cluster.forced(n)
+                    n
+                    for n in current
+                    if self._cluster.has_departed(n) and not self._cluster.is_force_removed(n)
                 ]
         found = [
             f"{name} is {self._state(name)}: {_counted(count)} waiting for it"
@@ -167,9 +169,11 @@ class RingView:
         )
 
     def _too_few(self, current: tuple[str, ...]) -> bool:
-        electors = [name for name in current if not self._cluster.forced(name)]
-        usable = [n for n in electors if not self._cluster.gone(n) and self._state(n) != DOWN]
-        return len(usable) < movers(self._config, current, self._cluster.forced)
+        electors = [name for name in current if not self._cluster.is_force_removed(name)]
+        usable = [
+            n for n in electors if not self._cluster.has_departed(n) and self._state(n) != DOWN
+        ]
+        return len(usable) < movers(self._config, current, self._cluster.is_force_removed)
 
 
 def _counted(count: int) -> str:

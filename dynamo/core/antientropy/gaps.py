@@ -128,7 +128,8 @@ class Gaps:
         cluster = self._cluster
         owners = cluster.table.owners(partition)
         return owners == (cluster.name,) or (
-            cluster.name in owners and all(x == cluster.name or cluster.forced(x) for x in owners)
+            cluster.name in owners
+            and all(x == cluster.name or cluster.is_force_removed(x) for x in owners)
         )
 
     # --- persistence

@@ -134,8 +134,8 @@ class Access:
 
     def holder(self, public: str) -> Rights | None:
         """Look up the holder of a key. Return None if it is unknown or revoked."""
-        if self._seen != self._cluster.keys_seen:
-            self._seen = self._cluster.keys_seen
+        if self._seen != self._cluster.keys_version:
+            self._seen = self._cluster.keys_version
             self._holders = {}
             for name, key in sorted(self._cluster.keys.items(), reverse=True):
                 rights = Rights(name, key)

@@ -81,7 +81,7 @@ from dynamo.core.cluster.ring import (
 
 # One or two conflicting claims can be old records from before this node lost its disk. Repeated
 # claims come from another process, started from a copy of this node's configuration file.
-TWIN_CLAIMS = 4
+DUPLICATE_CLAIMS = 4
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode
@@ -114,7 +114,7 @@ class ClusterState:
         self.desired_statuses: dict[str, DesiredStatus] = {}
         self.staged: dict[str, Staged] = {}
         self.keys: dict[str, Key] = {}
-        self.keys_seen = 0  # incremented when an access key is created, changed or revoked
+        self.keys_version = 0  # incremented when an access key is created, changed or revoked
         self.boots: dict[str, Boot] = {}
         self.collected: dict[str, Mark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
@@ -132,23 +132,24 @@ class ClusterState:
         self.hash = 0
         self.stable_hash = 0  # without the items that writes and deletes routinely change
         self._buckets: dict[int, int] = {}
-        self.news: dict[str, None] = {}  # keys of changed items; `gossip` clears it
+        self.changed_keys: dict[str, None] = {}  # keys of changed items; `gossip` clears it
         # Partitions whose ownership or goal changed; `moves` clears it.
-        self.moved: dict[int, None] = {}
+        self.changed_partitions: dict[int, None] = {}
         self.newly_collected: dict[int, None] = {}  # newly collected partitions; `marks` clears it
         self.membership_version = 0  # incremented when a node joins, leaves or changes its address
         # Why requests are refused, as (code, text): None while this node serves.
         self.closed: tuple[int, str] | None = None
         self.draining = False  # an operator is about to stop this node
-        # Reasons why the ring rejects this process, by the component that found each; see `bar`.
-        self.bars: dict[str, str] = {}
-        self.vouched = True  # no peer knows of a later boot of this node (see `rollback`)
+        # Reasons why the ring rejects this process, by the component that found each; see
+        # `block_requests`.
+        self.block_reasons: dict[str, str] = {}
+        self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
         self.table = Table((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         self._unknown_partitions = config.partitions
         self._owned: Counter[str] = Counter()  # current and future partitions per node
         # Non-members that still own partitions, because an aborted join is not fully undone.
-        self._returning: frozenset[str] = frozenset()
-        self._unsettled = False  # such a node gained or lost a partition
+        self._aborted_joiners: frozenset[str] = frozenset()
+        self._members_stale = False  # such a node gained or lost a partition
         self.member_names: frozenset[str] = frozenset()  # the members of the ring
         self.confirmed = context.store.get(RING, b"confirmed") is not None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
@@ -175,8 +176,8 @@ class ClusterState:
             # Operators may expect that listing a node joins it.
             if self.status(member.name) == OUT:
                 self.events.append(("listed and no member", member.name))
-        self._introduce()
-        self._settle()
+        self._write_own_record()
+        self._update_members()
 
     # --- loading and bootstrapping ----------------------------------------------------------------
 
@@ -187,8 +188,8 @@ class ClusterState:
             name = key.decode()
             if name[1:2] == "/" and name[0] in KINDS:
                 self._set(name, KINDS[name[0]].parse(_decode(value)), stored=True)
-        self.moved.clear()
-        self.news.clear()
+        self.changed_partitions.clear()
+        self.changed_keys.clear()
 
     def _bootstrap(self, initial_members: Sequence[Member]) -> None:
         for member in initial_members:
@@ -199,14 +200,16 @@ class ClusterState:
         first = Table(initial_members, self._config.n, self._config.partitions)
         for partition, ownership in enumerate(first.ownerships):
             self._set(f"r/{partition}", ownership)
-        self.news.clear()  # every initial member computes the same items
+        self.changed_keys.clear()  # every initial member computes the same items
         if [member.name for member in initial_members] == [self.name]:
             self._confirm()  # there is no other node to hear from
 
     def bootstrap(self, initial_members: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
         first = Table(initial_members, self._config.n, self._config.partitions)
-        self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in initial_members])
+        self.merge_all(
+            [(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in initial_members]
+        )
         for partition, ownership in enumerate(first.ownerships):
             self.adopt(partition, ownership)
         if len(initial_members) == 1:
@@ -215,20 +218,20 @@ class ClusterState:
     def wait_for(self, what: str) -> None:
         """Set what a node without a ring reports that it is waiting for."""
         self._awaited = what
-        self.closed = self._why_closed()
+        self.closed = self._closed_reason()
 
-    def _introduce(self) -> None:
+    def _write_own_record(self) -> None:
         """Write this node's record, with a higher incarnation if it has changed."""
         known = self.records.get(self.name)
         # This disk's previous peer address, in the format of `gossip`; "" if there is none.
-        self.last_place = f"@{known.host}:{known.peer_port}" if known is not None else ""
+        self.previous_address = f"@{known.host}:{known.peer_port}" if known is not None else ""
         mine = Record(0, self.me.host, self.me.client_port, self.me.peer_port, self.me.zone)
         if known is None:
             self._set("n/" + self.name, mine._replace(incarnation=1))
         elif known[1:] != mine[1:]:
             self._set("n/" + self.name, mine._replace(incarnation=known.incarnation + 1))
 
-    def surpass(self, incarnation: int) -> None:
+    def raise_incarnation(self, incarnation: int) -> None:
         """Supersede a record that another process gossiped under this node's name."""
         mine = self.records[self.name]
         if incarnation >= mine.incarnation:
@@ -238,7 +241,7 @@ class ClusterState:
         """Record that the cluster state has been received from another node (G5)."""
         if not self.confirmed:
             self._confirm()
-            self.closed = self._why_closed()
+            self.closed = self._closed_reason()
 
     def _confirm(self) -> None:
         self.confirmed = True
@@ -251,20 +254,20 @@ class ClusterState:
     def drain(self, on: bool) -> None:
         """Start or stop rejecting client requests in preparation for a shutdown."""
         self.draining = on
-        self._settle()
+        self._update_members()
 
-    def bar(self, reason: str, text: str = "") -> None:
+    def block_requests(self, reason: str, text: str = "") -> None:
         """Reject client requests for a reason outside the cluster state; "" clears it."""
         if text:
-            self.bars[reason] = text
+            self.block_reasons[reason] = text
         else:
-            self.bars.pop(reason, None)
-        self.closed = self._why_closed()
+            self.block_reasons.pop(reason, None)
+        self.closed = self._closed_reason()
 
-    def vouch(self, vouched: bool) -> None:
+    def set_boot_verified(self, verified: bool) -> None:
         """Set whether this node's disk is known not to have been rolled back."""
-        self.vouched = vouched
-        self.closed = self._why_closed()
+        self.boot_verified = verified
+        self.closed = self._closed_reason()
 
     # --- derived state ----------------------------------------------------------------------------
 
@@ -273,7 +276,7 @@ class ClusterState:
         desired = self.desired_statuses.get(name)
         return OUT if desired is None else desired.status
 
-    def gone(self, name: str) -> bool:
+    def has_departed(self, name: str) -> bool:
         """Return whether a node has left or been removed."""
         return self.status(name) >= LEFT
 
@@ -285,19 +288,19 @@ class ClusterState:
     def is_applicant(self, name: str) -> bool:
         """Return whether a node with an empty disk is running under a departed member's name."""
         heard_ms = self.applicants.get(name)
-        if heard_ms is None or not self.gone(name):
+        if heard_ms is None or not self.has_departed(name):
             return False
         return self.turn.now_ms - heard_ms < self._config.suspicion_ms
 
-    def belongs(self, name: str) -> bool:
+    def is_member(self, name: str) -> bool:
         """Return whether a node is a member, including one that is leaving.
 
         A node whose join was aborted remains a member until it owns nothing. A partition that has
         switched to it can be read and moved back only if its responses count.
         """
-        return self.status(name) in (IN, LEAVING) or name in self._returning
+        return self.status(name) in (IN, LEAVING) or name in self._aborted_joiners
 
-    def forced(self, name: str) -> bool:
+    def is_force_removed(self, name: str) -> bool:
         """Return whether a node was force-removed, abandoning its replicas."""
         desired = self.desired_statuses.get(name)
         return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
@@ -317,7 +320,11 @@ class ClusterState:
 
     def peers(self) -> list[str]:
         """Return all other nodes, members or not, that have not left or been removed."""
-        return [name for name in sorted(self.records) if name != self.name and not self.gone(name)]
+        return [
+            name
+            for name in sorted(self.records)
+            if name != self.name and not self.has_departed(name)
+        ]
 
     def member(self, name: str) -> Member | None:
         """Return a node's address, zone and weight, or None if the node is unknown."""
@@ -327,7 +334,7 @@ class ClusterState:
         desired = self.desired_statuses.get(name)
         return Member(name, *record[1:4], record.zone, desired.weight if desired else 1)
 
-    def planned(self) -> dict[str, tuple[str, int]]:
+    def target_members(self) -> dict[str, tuple[str, int]]:
         """Return name -> (zone, weight) for the nodes that may be assigned partitions."""
         return {
             name: (self.records[name].zone if name in self.records else "", desired.weight)
@@ -335,27 +342,27 @@ class ClusterState:
             if desired.status == IN
         }
 
-    def _settle(self) -> None:
+    def _update_members(self) -> None:
         """Update the table's members, and whether this node serves requests, from the items."""
-        self._unsettled = False
-        self._returning = frozenset(
+        self._members_stale = False
+        self._aborted_joiners = frozenset(
             name
             for name, partition_ids in self._owned.items()
             if partition_ids and self.status(name) == OUT
         )
-        inside = [
+        names = [
             name
-            for name in sorted({*self.desired_statuses, *self._returning})
-            if self.belongs(name)
+            for name in sorted({*self.desired_statuses, *self._aborted_joiners})
+            if self.is_member(name)
         ]
-        self.member_names = frozenset(inside)
-        found = [member for member in map(self.member, inside) if member is not None]
-        if found != list(self.table.members.values()):
-            self.table.set_members(found)
+        self.member_names = frozenset(names)
+        members = [member for member in map(self.member, names) if member is not None]
+        if members != list(self.table.members.values()):
+            self.table.set_members(members)
         self.membership_version += 1
-        self.closed = self._why_closed()
+        self.closed = self._closed_reason()
 
-    def _why_closed(self) -> tuple[int, str] | None:
+    def _closed_reason(self) -> tuple[int, str] | None:
         status = self.status(self.name)
         if status >= LEFT and not self.confirmed:
             how = "has left" if status == LEFT else "was removed from"
@@ -367,7 +374,7 @@ class ClusterState:
             return NOT_A_MEMBER, f"{self.name} has left the ring: ask another node"
         if status == REMOVED:
             return NOT_A_MEMBER, f"{self.name} was removed from the ring: ask another node"
-        for text in self.bars.values():
+        for text in self.block_reasons.values():
             return NOT_A_MEMBER, text
         if self.draining:
             return NOT_READY, f"{self.name} is being drained: ask another node"
@@ -375,14 +382,14 @@ class ClusterState:
             return NOT_READY, f"{self.name} is waiting for {self._awaited}"
         if not self.confirmed:
             return NOT_READY, f"{self.name} has not heard from another node of its ring yet"
-        if not self.belongs(self.name):
+        if not self.is_member(self.name):
             return NOT_A_MEMBER, (
                 f"{self.name} does not belong to the ring yet: run `dynamo cluster join "
                 f"{self.name}`, then commit the change"
             )
         if self._unknown_partitions:
             return NOT_READY, f"{self.name} is still receiving the partition ownership table"
-        if not self.vouched:
+        if not self.boot_verified:
             return NOT_READY, (
                 f"{self.name} has just started and is checking its state with its peers"
             )
@@ -390,34 +397,34 @@ class ClusterState:
 
     # --- changes ----------------------------------------------------------------------------------
 
-    def take(self, key: Any, item: Any) -> bool:
+    def merge(self, key: Any, item: Any) -> bool:
         """Merge a received item and return whether it was new. Raises `Malformed`."""
-        news = self._take(key, item)
-        if news and (key[0] in "nw" or self._unsettled):
-            self._settle()
-        return news
+        is_new = self._merge(key, item)
+        if is_new and (key[0] in "nw" or self._members_stale):
+            self._update_members()
+        return is_new
 
-    def take_all(self, items: Iterable[Sequence[Any]]) -> tuple[int, int]:
+    def merge_all(self, items: Iterable[Sequence[Any]]) -> tuple[int, int]:
         """Merge received (key, item) pairs. Return the numbers of new and rejected items.
 
         Items are rejected individually, so one bad item cannot block the rest of its message.
         """
-        learnt = refused = 0
+        merged = refused = 0
         settled = True
         for key, item in items:
             try:
-                if self._take(key, item):
-                    learnt += 1
+                if self._merge(key, item):
+                    merged += 1
                     settled = settled and key[0] not in "nw"
             except Malformed:
                 refused += 1
         self.stats["ring_items_refused"] += refused
-        if not settled or self._unsettled:
-            self._settle()
-        return learnt, refused
+        if not settled or self._members_stale:
+            self._update_members()
+        return merged, refused
 
-    def _take(self, key: Any, item: Any) -> bool:
-        new = self._parsed(key, item)
+    def _merge(self, key: Any, item: Any) -> bool:
+        new = self._parse_item(key, item)
         held = self.item(key)
         if key == "n/" + self.name:
             return self._refute(new)
@@ -432,7 +439,7 @@ class ClusterState:
             return False
         self._set(key, new)
         if self.closed and key[0] == "r":
-            self.closed = self._why_closed()
+            self.closed = self._closed_reason()
         return True
 
     def _restore_legacy_order(self, partition: int, received: Ownership) -> bool:
@@ -468,15 +475,15 @@ class ClusterState:
         if ownership[:3] <= self.table.ownerships[partition][:3]:
             return False
         self._set(f"r/{partition}", ownership)
-        if self._unsettled:
-            self._settle()
+        if self._members_stale:
+            self._update_members()
         elif self.closed:
-            self.closed = self._why_closed()
+            self.closed = self._closed_reason()
         return True
 
     def change(self, key: str, item: Item) -> None:
         """Store a locally created item, which must be newer than the current one."""
-        taken = self.take(key, item)
+        taken = self.merge(key, item)
         assert taken, f"{key} must be newer than the stored item"
 
     def _refute(self, claimed: Record) -> bool:
@@ -484,12 +491,12 @@ class ClusterState:
         if claimed.incarnation < mine.incarnation or claimed == mine:
             return False
         self.stats["claims_refuted"] += 1
-        if self.stats["claims_refuted"] == TWIN_CLAIMS:
+        if self.stats["claims_refuted"] == DUPLICATE_CLAIMS:
             self.events.append(("namesake", f"{claimed.host}:{claimed.peer_port}"))
         self._set("n/" + self.name, mine._replace(incarnation=claimed.incarnation + 1))
         return True
 
-    def _parsed(self, key: Any, item: Any) -> Any:
+    def _parse_item(self, key: Any, item: Any) -> Any:
         """Parse an item and validate every field (G3)."""
         if type(key) is not str or key[1:2] != "/" or key[0] not in KINDS or len(key) > KEY_MAX:
             raise Malformed("cluster state item has an unknown key")
@@ -535,18 +542,18 @@ class ClusterState:
         """The only place where an item changes."""
         held = self.item(key)
         if held is not None:
-            self._toggle(key, _encode(held))
+            self._toggle_hash(key, _encode(held))
         value = _encode(item)
-        self._toggle(key, value)
+        self._toggle_hash(key, value)
         if not stored:
             self.store.put(RING, key.encode(), value)
-        self.news[key] = None
+        self.changed_keys[key] = None
         kind, rest = key[0], key[2:]
         if kind == "r":
             self._put_ownership(int(rest), item)
         elif kind == "g":
             self.goals[int(rest)] = item
-            self.moved[int(rest)] = None
+            self.changed_partitions[int(rest)] = None
             self.turn.awake = True
         elif kind == "t":
             self._put_task(int(rest), item)
@@ -555,9 +562,9 @@ class ClusterState:
             held_by_name[rest] = item
             if kind == "c":
                 self.newly_collected[int(rest)] = None
-            self.keys_seen += kind == "k"
+            self.keys_version += kind == "k"
 
-    def _toggle(self, key: str, value: bytes) -> None:
+    def _toggle_hash(self, key: str, value: bytes) -> None:
         digest = int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
         self.hash ^= digest
         if key[0] not in "lc":
@@ -574,15 +581,15 @@ class ClusterState:
         self._owned.subtract(before)
         self._owned.update(after)
         if any(self.status(name) == OUT for name in (*before, *after)):
-            self._unsettled = True
-        self.moved[partition] = None
+            self._members_stale = True
+        self.changed_partitions[partition] = None
         self.turn.awake = True
 
     def _put_task(self, number: int, task: Task) -> None:
         self.tasks[number] = task
         while len(self.tasks) > TASKS_MAX:
             oldest = min(self.tasks)
-            self._toggle(f"t/{oldest}", _encode(self.tasks.pop(oldest)))
+            self._toggle_hash(f"t/{oldest}", _encode(self.tasks.pop(oldest)))
             self.store.delete(RING, f"t/{oldest}".encode())
 
     # --- for gossip -------------------------------------------------------------------------------
@@ -602,10 +609,10 @@ class ClusterState:
 
     def buckets(self) -> list[list[int]]:
         """Return [bucket, hash] for every non-empty gossip bucket."""
-        return [[bucket, found] for bucket, found in sorted(self._buckets.items()) if found]
+        return [[bucket, digest] for bucket, digest in sorted(self._buckets.items()) if digest]
 
     def bucket_hashes(self) -> dict[int, int]:
-        return {bucket: found for bucket, found in self._buckets.items() if found}
+        return {bucket: digest for bucket, digest in self._buckets.items() if digest}
 
     def bucket_hash(self, bucket: int) -> int:
         return self._buckets.get(bucket, 0)

@@ -183,7 +183,7 @@ def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str,
 
 def fits(cluster: ClusterState, config: Config) -> bool:
     """Return whether the planner would leave the wanted table unchanged."""
-    members = cluster.planned()
+    members = cluster.target_members()
     old = wanted(cluster)
     return bool(members) and planner.plan(old, members, config.n) == old
 
@@ -197,7 +197,7 @@ def met(cluster: ClusterState, config: Config) -> Decision | None:
     Only operators change the ring. Restarting a node in another zone also makes the table unfit,
     but that is left to the next planned change.
     """
-    members = cluster.planned()
+    members = cluster.target_members()
     if not members or not cluster.tasks or fits(cluster, config):
         return None
     _, weights, shape = signature(members, config.n)

@@ -123,12 +123,12 @@ class Gossip:
         self.now_ms = now_ms
         if now_ms >= self._due_ms:
             self.rounds += 1
-            self._detector.muted = self._cluster.gone(self._cluster.name)
+            self._detector.muted = self._cluster.has_departed(self._cluster.name)
             if self._cluster.confirmed and not self.asking:
                 self._round(now_ms)
             else:
                 self._ask_all(now_ms)
-        if (self._cluster.news or self._hurried) and now_ms >= self._news_due_ms:
+        if (self._cluster.changed_keys or self._hurried) and now_ms >= self._news_due_ms:
             self._news_due_ms = now_ms + max(1, min(NEWS_MS, self._config.gossip_ms // 10))
             for name in self._hurried:
                 self._speak(name)
@@ -137,7 +137,7 @@ class Gossip:
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
-        if self._cluster.news or self._hurried:
+        if self._cluster.changed_keys or self._hurried:
             return min(self._due_ms, self._news_due_ms)
         return self._due_ms
 
@@ -177,7 +177,7 @@ class Gossip:
 
     def _round(self, now_ms: int) -> None:
         wait_ms = self._config.gossip_ms
-        if self._cluster.gone(self._cluster.name):
+        if self._cluster.has_departed(self._cluster.name):
             wait_ms *= GONE_ROUNDS
         # Jitter keeps the nodes' rounds from synchronising and hitting one node at once.
         self._due_ms = now_ms + max(1, wait_ms * self._rng.randrange(75, 126) // 100)
@@ -236,7 +236,7 @@ class Gossip:
 
     def _tell_news(self) -> None:
         """Push as many local changes as fit in one message. The rest are sent next time."""
-        cluster, news = self._cluster, self._cluster.news
+        cluster, news = self._cluster, self._cluster.changed_keys
         if not cluster.confirmed or len(news) > NEWS_MAX:
             # Peers already know what a new node learns. It sent its record before its queries.
             self.stats["gossip_news_left_to_rounds"] += len(news)
@@ -307,12 +307,12 @@ class Gossip:
             raise Malformed("cluster state must be a list of keys and items")
         wanted = self._hashes(message.buckets)
         if not self._listens_to(sender, message.promise, message.life, message.level, items):
-            if wanted and message.promise == self._promise and self._cluster.gone(sender):
+            if wanted and message.promise == self._promise and self._cluster.has_departed(sender):
                 self._send_back(sender, wanted, items, NEWS)
             return
         if message.grouped:
             groups.mark_in_use(self._cluster.store, self._cluster.turn)
-        learnt, refused = self._cluster.take_all(items)
+        learnt, refused = self._cluster.merge_all(items)
         self.stats["gossip_items_taken"] += learnt
         if refused:
             self._cluster.events.append(("refused what a node tells of the ring", sender, refused))
@@ -326,7 +326,7 @@ class Gossip:
             self._send_hashes(sender)
         if message.step == LAST and message.heard == self._run_id:
             self._met[sender].same = not refused
-            if self._cluster.belongs(sender):
+            if self._cluster.is_member(sender):
                 self._cluster.confirm()  # G5
                 if self.asking:
                     self.told[sender] = None
@@ -379,7 +379,7 @@ class Gossip:
         met.run_id = run_id
         met.heard_ms = self.now_ms
         self.releases.heard(sender, level)
-        if not self._cluster.gone(sender):
+        if not self._cluster.has_departed(sender):
             return True
         # After a network partition, two nodes may each consider the other gone. Notify both.
         mine = "w/" + self._cluster.name
@@ -387,7 +387,7 @@ class Gossip:
         for desired in [_read("w", item) for key, item in items if key == mine]:
             if desired is not None and desired.status >= LEFT:
                 allowed.append([mine, desired])
-        self._cluster.take_all(allowed)
+        self._cluster.merge_all(allowed)
         self._check_address(sender, items)
         self.tell(sender)
         return False
@@ -466,7 +466,7 @@ class Gossip:
 
     def stranger(self, sender: str) -> None:
         """Handle a request from a node that is not a known member."""
-        if self._cluster.gone(sender):
+        if self._cluster.has_departed(sender):
             self.tell(sender)
         else:  # it may have joined without this node knowing yet
             self.hurry([sender])

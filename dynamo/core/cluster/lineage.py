@@ -80,11 +80,11 @@ class Lineage:
         """Fix the generation when this node becomes a member; stop serving if it is superseded."""
         cluster, name = self._cluster, self._cluster.name
         if self.origin.generation == FRESH:
-            if cluster.confirmed and name in cluster.desired_statuses and cluster.belongs(name):
+            if cluster.confirmed and name in cluster.desired_statuses and cluster.is_member(name):
                 self._save(self.origin.ring, cluster.generation(name))
         elif self.origin.generation < cluster.generation(name) and not self._superseded:
             self._superseded = True
-            cluster.bar(
+            cluster.block_requests(
                 "generation",
                 f"{name} has the data directory of a former member, and a new node has joined "
                 "under that name: stop this process, or restart it with an empty directory",
@@ -111,7 +111,7 @@ class Lineage:
         if theirs.generation == known:
             return messages
         if theirs.generation == FRESH:
-            if cluster.gone(sender):
+            if cluster.has_departed(sender):
                 cluster.applicants[sender] = now_ms
             return messages
         if theirs.generation > known:  # this node's view of the sender is out of date

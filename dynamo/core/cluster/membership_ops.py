@@ -244,7 +244,7 @@ def _check_remove(op: MembershipOp, cluster: ClusterState) -> None:
     if status == LEFT:
         raise Refusal(f"{node} has already left the ring")
     # An operator may need to abandon a node's replicas after it was removed.
-    late = bool(op.flags & FORCED) and not cluster.forced(node)
+    late = bool(op.flags & FORCED) and not cluster.is_force_removed(node)
     if status == REMOVED and not late:
         raise Refusal(f"{node} was already removed", f"dynamo cluster remove {node} --force")
 

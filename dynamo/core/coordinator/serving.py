@@ -79,7 +79,7 @@ class Serving:
             status = NOT_DURABLE
         elif not self._replica.has_room(obj):
             status = NO_SPACE
-        elif hint_target and self._cluster.gone(self._me):
+        elif hint_target and self._cluster.has_departed(self._me):
             # A departing node cannot promise to keep a hint. If it is removed with DISCARD, it
             # drops hints that may have counted toward W.
             status = HINT_REFUSED if not message.needed else NO_SPACE

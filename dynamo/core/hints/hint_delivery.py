@@ -118,7 +118,9 @@ class HintDelivery:
 
     def _targets(self, partition: int) -> list[str] | None:
         """Return the partition's other replicas that are members, or None if it has no replica."""
-        replicas = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
+        replicas = [
+            name for name in self._table.writers(partition) if not self._cluster.has_departed(name)
+        ]
         return [name for name in replicas if name != self._cluster.name] if replicas else None
 
     def _reroute_hint(self, partition: int, storage_key: bytes, row: HintRow) -> None:
@@ -163,7 +165,7 @@ class HintDelivery:
             self._expire_deliveries(now_ms)
         if not hints.pending:
             hints.to_reroute.clear()
-        elif not self._cluster.belongs(self._cluster.name):
+        elif not self._cluster.is_member(self._cluster.name):
             self._convert_to_rows()
         else:
             self._find_hints_to_reroute()
@@ -294,6 +296,6 @@ class HintDelivery:
     def next_due_ms(self) -> int | None:
         """Return when rerouting or a delivery timeout is next due, or None if there is neither."""
         hints, cluster = self._hints, self._cluster
-        if hints.to_reroute or (hints.pending and not cluster.belongs(cluster.name)):
+        if hints.to_reroute or (hints.pending and not cluster.is_member(cluster.name)):
             return self._now_ms
         return next(iter(self._in_flight.values())).due_ms if self._in_flight else None

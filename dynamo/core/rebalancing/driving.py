@@ -211,10 +211,10 @@ class Driver:
     # --- requests
 
     def _electors(self, ownership: Ownership) -> list[str]:
-        return rules.electors(ownership.current, self._cluster.forced)
+        return rules.electors(ownership.current, self._cluster.is_force_removed)
 
     def _fence(self, ownership: Ownership) -> int:
-        return rules.move_quorum(self._config, ownership.current, self._cluster.forced)
+        return rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
         self._seq += 1
@@ -238,7 +238,7 @@ class Driver:
 
     def on_goal(self, sender: str, message: m.Goal, sent_at_ms: int) -> None:
         """Learn a goal from the node driving the move, without waiting for gossip."""
-        self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
+        self._cluster.merge(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
     def _ask_electors(self, move: Move, ownership: Ownership, question: m.Promise | m.Vote) -> None:
         """Send a request to all voters. This node goes last, because it responds synchronously."""
@@ -267,7 +267,9 @@ class Driver:
         goal = self._cluster.goals[partition]
         if goal.ver and ownership.phase == DONE:  # also notify the next step's proposer
             names.update(
-                dict.fromkeys(rules.step(ownership.current, goal.owners, self._cluster.gone))
+                dict.fromkeys(
+                    rules.step(ownership.current, goal.owners, self._cluster.has_departed)
+                )
             )
         for name in names:
             self._teach(name, partition, ownership)
@@ -393,7 +395,7 @@ class Driver:
                 self._propose(move, ownership.next)
 
     def _need(self, ownership: Ownership) -> int:
-        return rules.need(self._config, ownership.current, self._cluster.forced, self._me)
+        return rules.need(self._config, ownership.current, self._cluster.is_force_removed, self._me)
 
     def _known(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""

@@ -71,7 +71,7 @@ class Moves:
 
     def _usable(self, name: str) -> bool:
         return name == self._me or (
-            self._cluster.belongs(name) and self._detector.state(name) != DOWN
+            self._cluster.is_member(name) and self._detector.state(name) != DOWN
         )
 
     def _leader(self, names: tuple[str, ...]) -> str:
@@ -80,13 +80,17 @@ class Moves:
     def _task(self, partition: int) -> Task | None:
         """Return this node's current task for a partition, if any."""
         ownership, goal = self._table.ownerships[partition], self._cluster.goals[partition]
-        if not ownership.ver or not self._cluster.belongs(self._me) or not self._cluster.confirmed:
+        if (
+            not ownership.ver
+            or not self._cluster.is_member(self._me)
+            or not self._cluster.confirmed
+        ):
             return None
         if ownership.phase == SWITCHED:
             return Task("switch", ownership, ()) if self._finishes(partition, ownership) else None
         wanted: tuple[str, ...] = ()
         if goal.ver:
-            wanted = rules.step(ownership.current, goal.owners, self._cluster.gone)
+            wanted = rules.step(ownership.current, goal.owners, self._cluster.has_departed)
         if ownership.phase == COPYING and (
             not goal.ver or sorted(wanted) == sorted(ownership.next)
         ):
@@ -148,9 +152,9 @@ class Moves:
         """Process ownership changes and run the due tasks."""
         if self._people != self._cluster.membership_version:
             self._follow_people()
-        while self._cluster.moved:
-            for partition in list(self._cluster.moved):
-                del self._cluster.moved[partition]
+        while self._cluster.changed_partitions:
+            for partition in list(self._cluster.changed_partitions):
+                del self._cluster.changed_partitions[partition]
                 self._exchange.follow(partition, now_ms)
                 self._review(partition)
         done = self._exchange.copies.done
@@ -167,7 +171,7 @@ class Moves:
         for move in [move for move in self.driver.active.values() if now_ms >= move.due_ms]:
             self.driver.overdue(move)
         self._start(now_ms)
-        if self._cluster.moved:
+        if self._cluster.changed_partitions:
             self.run(now_ms)
         self._due_ms = self._next_due_ms(now_ms)
 
@@ -186,7 +190,7 @@ class Moves:
         if standing != self._standing:
             self._standing = standing
             self._exchange.review()
-            self._cluster.moved.update(dict.fromkeys(range(self._config.partitions)))
+            self._cluster.changed_partitions.update(dict.fromkeys(range(self._config.partitions)))
 
     def _start(self, now_ms: int) -> None:
         """Start the due tasks. Only new proposals are limited by `transfer_arcs`."""
@@ -214,7 +218,7 @@ class Moves:
     def next_due_ms(self) -> int:
         """Return when `run` next has work, unless a message arrives first."""
         if (
-            self._cluster.moved
+            self._cluster.changed_partitions
             or self._exchange.copies.done
             or self._people != self._cluster.membership_version
         ):
@@ -271,8 +275,8 @@ class Moves:
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
         ownership = move.task.ownership
-        names = rules.electors(ownership.current, self._cluster.forced)
-        count = rules.move_quorum(self._config, ownership.current, self._cluster.forced)
+        names = rules.electors(ownership.current, self._cluster.is_force_removed)
+        count = rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
         silent = [name for name in names if name != self._me and name not in move.heard]
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]
         promised = [name for name in names if move.refusals.get(name) == NO]

@@ -248,7 +248,7 @@ class RowHandover:
         if walk.req or walk.done_ms >= 0 or not may_send or now_ms < walk.due_ms:
             return
         state = self._detector.state(name)
-        if self._cluster.gone(name):
+        if self._cluster.has_departed(name):
             walk.why = f"{name} is out of the ring, and not replaced yet"
         elif state != UP:
             walk.why = f"{name} is {state}"
@@ -400,12 +400,12 @@ class RowHandover:
         if any(type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES for put_id in message.dead):
             raise Malformed("put ids must be 16 bytes long")
         desired = cluster.desired_statuses.get(sender)
-        known = cluster.confirmed and not cluster.gone(cluster.name)
+        known = cluster.confirmed and not cluster.has_departed(cluster.name)
         if desired is None or (desired.status == REMOVED and desired.flags & DISCARD) or not known:
             self.stats["offers_refused"] += 1  # O5
             return
         latest = collected(cluster, partition)
-        if cluster.gone(sender) and message.mark < latest:  # Y5
+        if cluster.has_departed(sender) and message.mark < latest:  # Y5
             self.stats["offers_refused"] += 1
             self._outbox.append((sender, m.DeletedAre(req, partition, 0, latest, [])))
             return

@@ -102,7 +102,7 @@ class Duplicates:
         self._known: dict[str, str] = {}  # name -> peer address at the last `follow`
         own = f"@{me.host}:{me.peer_port}"
         before = context.store.get(META, b"place")
-        last = before.decode() if before is not None else self._cluster.last_place
+        last = before.decode() if before is not None else self._cluster.previous_address
         self._places = [last] if last not in ("", own) else []
         # While this is true, the process sends only claims to other nodes.
         self.silent = bool(self._places)
@@ -176,7 +176,7 @@ class Duplicates:
         _check(claim)
         # A node that does not know the members yet must still learn its previous address.
         informs = claim.rank == HEARSAY and not self._cluster.confirmed
-        if sender != claim.name and not self._cluster.belongs(sender) and not informs:
+        if sender != claim.name and not self._cluster.is_member(sender) and not informs:
             return
         if claim.name != self._me.name:
             self._note(claim, sent_at_ms)
@@ -275,7 +275,7 @@ class Duplicates:
         self.silent = True
         self.news = self._rumour = None
         name, own = self._me.name, f"{self._me.host}:{self._me.client_port}"
-        self._cluster.bar(
+        self._cluster.block_requests(
             "duplicate",
             f"{name} runs twice: the ring works with the process at {claim.client}, and the one at "
             f"{own} is not serving. Stop it, or stop the other and restart this one",

@@ -49,8 +49,8 @@ Reads need R of either the old or the new replicas, and would be stale if operat
 apart both succeeded. Copying therefore starts when len - W + 1 of `current` know phase 1, and phase
 2 ends when len - R + 1 know it.
 
-Forcibly removed nodes (`forced`) have no vote, which weakens these guarantees. Everything except
-`Ballots` and `Acceptor` is pure.
+Forcibly removed nodes (`is_force_removed`) have no vote, which weakens these guarantees. Everything
+except `Ballots` and `Acceptor` is pure.
 
 Source: Lamport, Paxos made simple, 2001.
 """
@@ -257,7 +257,7 @@ class Ballots:
 
     def given_up(self, name: str) -> bool:
         """Return whether an operator has written off a node's replicas."""
-        return self._cluster.forced(name)
+        return self._cluster.is_force_removed(name)
 
     def confirmed_under(self, partition: int) -> int:
         """The promised ballot to send with a confirmation, or -1 if it must not count."""

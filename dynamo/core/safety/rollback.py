@@ -86,7 +86,7 @@ class Rollback:
             self._begin_to_serve()
         else:
             self._trust.await_confirmation()
-            self._cluster.vouch(False)
+            self._cluster.set_boot_verified(False)
 
     def _begin(self, number: int) -> None:
         self.boot = number << IDENT_BITS | self._ident
@@ -105,7 +105,7 @@ class Rollback:
             self._trust.serve_alone()
         else:
             self._trust.confirm()
-        self._cluster.vouch(True)
+        self._cluster.set_boot_verified(True)
 
     def _meet_others(self) -> None:
         """Start serving, now that enough peers have sent their state."""
@@ -138,7 +138,7 @@ class Rollback:
             self._trust.has_new_data = False
             self._beat_due_ms = now_ms + self._beat_ms
             self._count(self._next_epoch() if self._met else self._item.number + 1)
-        if self._cluster.gone(self._cluster.name):
+        if self._cluster.has_departed(self._cluster.name):
             self._gossip.asking = False  # members tell a removed node only of its removal
         if not self._met:
             others = self._others()
@@ -164,7 +164,7 @@ class Rollback:
         self._replica.identity.roll_back()
         self._ballots.forget(now_ms)
         self._begin(max(self._item.number, claim.number) + 1)
-        self._cluster.surpass(claim.incarnation)
+        self._cluster.raise_incarnation(claim.incarnation)
         self._gossip.introduce()
 
     def _meet(self, held: Boot, now_ms: int) -> None:
@@ -186,10 +186,12 @@ class Rollback:
     def _report_if_empty(self) -> None:
         """Warn of an empty disk, unless it is expected because this node is not a member."""
         cluster = self._cluster
-        if cluster.gone(cluster.name) or (cluster.confirmed and not cluster.belongs(cluster.name)):
+        if cluster.has_departed(cluster.name) or (
+            cluster.confirmed and not cluster.is_member(cluster.name)
+        ):
             self._replica.identity.is_new = self._empty_pending = False
             self._empty_since_ms = -1
-        elif self._empty_pending and cluster.belongs(cluster.name):
+        elif self._empty_pending and cluster.is_member(cluster.name):
             self._empty_pending = False
             self._replica.events.append(("began empty", cluster.name))
 

@@ -215,7 +215,9 @@ class TombstoneGC:
         """Return the other members, including leaving ones, since any may hold data (Y3)."""
         cluster = self._cluster
         return [
-            x for x in sorted(cluster.desired_statuses) if x != cluster.name and not cluster.gone(x)
+            x
+            for x in sorted(cluster.desired_statuses)
+            if x != cluster.name and not cluster.has_departed(x)
         ]
 
     def _people(self) -> int:
@@ -488,7 +490,7 @@ class TombstoneGC:
         return not self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
 
     def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
-        self._cluster.take(f"c/{partition}", [mark])  # Y5
+        self._cluster.merge(f"c/{partition}", [mark])  # Y5
         for storage_key in rows:
             record = self._replica.record(storage_key)
             self._deletions.note(storage_key, record[CHECKSUM_BYTES:])
@@ -525,7 +527,7 @@ class TombstoneGC:
 
     def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""
-        gone = self._cluster.gone
+        gone = self._cluster.has_departed
         owners = self._cluster.table.ownerships[partition].current
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 

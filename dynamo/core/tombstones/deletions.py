@@ -207,7 +207,11 @@ class Deletions:
             for storage_key in message.keys
         ):
             raise Malformed("ASK_DELETED must list storage keys from one partition")
-        if not cluster.gone(sender) or not cluster.confirmed or cluster.gone(cluster.name):
+        if (
+            not cluster.has_departed(sender)
+            or not cluster.confirmed
+            or cluster.has_departed(cluster.name)
+        ):
             return
         self._kept[sender] = message.kept, self._turn.now_ms
         if not message.keys:

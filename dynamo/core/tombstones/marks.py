@@ -112,19 +112,19 @@ class Marks:
         """Withdraw partitions that missed a collection, after startup checks or removal."""
         cluster, replica = self._cluster, self._replica
         self._deletions.follow()
-        if not self._base and cluster.confirmed and cluster.belongs(cluster.name):
+        if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
             self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
             self._note_before()
-        elif self._before is None and cluster.confirmed and cluster.belongs(cluster.name):
+        elif self._before is None and cluster.confirmed and cluster.is_member(cluster.name):
             # An older version wrote this store without BEFORE. Treat the known collections as not
             # missed.
             self._note_before()
-        if cluster.gone(cluster.name) and not self._gone:
+        if cluster.has_departed(cluster.name) and not self._gone:
             self._gone = True
             cluster.newly_collected.update(dict.fromkeys(map(int, cluster.collected)))
-        elif self._gone and not cluster.gone(cluster.name):  # an empty node reuses the name
+        elif self._gone and not cluster.has_departed(cluster.name):  # an empty node reuses the name
             self._gone = False
             self.missed.clear()
         if not cluster.newly_collected or not replica.trust.confirmed:
@@ -162,7 +162,9 @@ class Marks:
         """Return whether another replica could refill the partition after a quarantine."""
         cluster = self._cluster
         writers = cluster.table.writers(partition)
-        others = [name for name in writers if name != cluster.name and not cluster.gone(name)]
+        others = [
+            name for name in writers if name != cluster.name and not cluster.has_departed(name)
+        ]
         return bool(others) and not self._replica.trust.lacks_quorum
 
     def hear(self, partition: int, mark: int) -> None:

@@ -115,7 +115,7 @@ class Returning:
 
     def run(self, now_ms: int) -> None:
         """Query the replicas and classify the rows once all have responded."""
-        if not self._cluster.gone(self._cluster.name):
+        if not self._cluster.has_departed(self._cluster.name):
             return
         if now_ms < self._due_ms and self._quarantined_keys.count == self._reported:
             return
@@ -141,7 +141,7 @@ class Returning:
 
     def next_due_ms(self) -> int | None:
         """Return when `run` next has work, or None on a member."""
-        return self._due_ms if self._cluster.gone(self._cluster.name) else None
+        return self._due_ms if self._cluster.has_departed(self._cluster.name) else None
 
     def _report(self, now_ms: int) -> int:
         """Report the quarantined key count to the members, for operators. Return when next due."""

@@ -53,7 +53,7 @@ def register_adopted_and_not_written_down(patcher: Patcher) -> None:
 def own_record_not_refuted(patcher: Patcher) -> None:
     """A node that has moved does not refute an equally recent record of its old address."""
     patcher.set(ClusterState, "_refute", lambda self, claimed: False)
-    patcher.set(ClusterState, "surpass", lambda self, incarnation: None)
+    patcher.set(ClusterState, "raise_incarnation", lambda self, incarnation: None)
 
 
 @bug(
@@ -65,7 +65,7 @@ def own_record_not_refuted(patcher: Patcher) -> None:
 )
 def incarnation_from_the_clock(patcher: Patcher) -> None:
     """A node's incarnation is its wall clock time at startup."""
-    start, introduce = World.start, ClusterState._introduce
+    start, introduce = World.start, ClusterState._write_own_record
     at_ms = [0]
 
     def started(self: World, name: str) -> None:
@@ -80,7 +80,7 @@ def incarnation_from_the_clock(patcher: Patcher) -> None:
         self._set("n/" + self.name, record)
 
     patcher.set(World, "start", started)
-    patcher.set(ClusterState, "_introduce", introduced)
+    patcher.set(ClusterState, "_write_own_record", introduced)
 
 
 @bug("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
@@ -93,7 +93,7 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
         desired = cluster.desired_statuses.get(cluster.name)
         if desired is not None and desired.status >= LEFT:
             cluster._set("w/" + cluster.name, desired._replace(ver=desired.ver + 1, status=IN))
-            cluster._settle()
+            cluster._update_members()
         real(self, now_ms)
 
     patcher.set(Gossip, "_round", speak)
@@ -133,7 +133,7 @@ def hints_of_a_removed_home_kept_for_it(patcher: Patcher) -> None:
     real = HintDelivery._reroute_hint
 
     def pass_on(self: HintDelivery, partition: int, storage_key: bytes, row: HintRow) -> None:
-        if not any(map(self._cluster.gone, row.hint_targets)):
+        if not any(map(self._cluster.has_departed, row.hint_targets)):
             real(self, partition, storage_key, row)
 
     patcher.set(HintDelivery, "_reroute_hint", pass_on)

@@ -150,7 +150,7 @@ def target_derived_again(patcher: Patcher) -> None:
         if not any(goal.ver for goal in stored):
             return real(self, partition)
         now = [ownership.current for ownership in self._table.ownerships]
-        found = planner.plan(now, cluster.planned(), self._config.n)
+        found = planner.plan(now, cluster.target_members(), self._config.n)
         cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
         try:
             return real(self, partition)

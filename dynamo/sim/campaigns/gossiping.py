@@ -144,10 +144,10 @@ class GossipCluster:
     def _founded(self, founders: list[Member]) -> ClusterState:
         cluster = self._new_state(founders[0], founders)
         for name, host, client_port, peer_port, zone, _ in founders[1:]:
-            cluster.take("n/" + name, Record(1, host, client_port, peer_port, zone))
+            cluster.merge("n/" + name, Record(1, host, client_port, peer_port, zone))
         cluster.confirm()
-        cluster.news.clear()
-        cluster.moved.clear()
+        cluster.changed_keys.clear()
+        cluster.changed_partitions.clear()
         return cluster
 
     def _add(self, me: Member, cluster: ClusterState, seeds: list[str]) -> GossipNode:

@@ -97,7 +97,7 @@ class Scheduler:
         return all(
             node.cluster.confirmed
             and node.cluster.hash == nodes[0].cluster.hash
-            and (not node.cluster.belongs(node.name) or (node.ready and not node.cluster.closed))
+            and (not node.cluster.is_member(node.name) or (node.ready and not node.cluster.closed))
             for node in nodes
         )
 

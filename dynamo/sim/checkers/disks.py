@@ -428,10 +428,12 @@ class Hints(Checker):
         if host.node is None:
             return True
         cluster = host.node.cluster
-        if not cluster.belongs(host.name) and holds(world, host.name, storage_key, clock_of(owed)):
+        if not cluster.is_member(host.name) and holds(
+            world, host.name, storage_key, clock_of(owed)
+        ):
             return True
         writers = cluster.table.writers(partition_of_storage_key(storage_key))
-        owners = [name for name in writers if not cluster.gone(name)]
+        owners = [name for name in writers if not cluster.has_departed(name)]
         if hint_target in owners:
             return False
         record = host.disk.peek(HINTS, storage_key)

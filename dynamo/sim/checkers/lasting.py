@@ -40,7 +40,7 @@ def install(world: World, bucket: bytes, properties: Properties) -> None:
     """Install a bucket's properties on all running nodes."""
     for host in world.hosts.values():
         if host.node is not None:
-            host.node.cluster.take(f"p/{bucket.hex()}", properties)
+            host.node.cluster.merge(f"p/{bucket.hex()}", properties)
             # Otherwise the properties would be lost if all nodes crashed before their first write.
             host.disk.commit(sync=True)
 

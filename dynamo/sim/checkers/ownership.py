@@ -29,7 +29,7 @@ _decode = msgspec.msgpack.Decoder(list).decode
 
 def _alone(host: Host, owners: tuple[str, ...]) -> bool:
     """Return whether all replicas of a partition were abandoned, so that a move takes one step."""
-    return host.node is not None and all(map(host.node.cluster.forced, owners))
+    return host.node is not None and all(map(host.node.cluster.is_force_removed, owners))
 
 
 class Registers(Checker):

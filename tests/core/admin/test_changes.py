@@ -65,7 +65,7 @@ def introduce(hand: ManualRing, *names: str, zone: str = "") -> None:
     """Tell every node about nodes that want to join."""
     for node in hand.nodes.values():
         for name in names:
-            node.cluster.take(f"n/{name}", JOINER._replace(zone=zone))
+            node.cluster.merge(f"n/{name}", JOINER._replace(zone=zone))
 
 
 def down(hand: ManualRing, name: str) -> None:
@@ -106,7 +106,7 @@ def test_join_rejects_current_and_former_members() -> None:
     assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
         introduce(hand, "n9")
-        hand.nodes["n1"].cluster.take("w/n9", DesiredStatus(9, status, 1, 0))
+        hand.nodes["n1"].cluster.merge("w/n9", DesiredStatus(9, status, 1, 0))
         error, _ = stage_refused(hand, "n1", "join", "n9")
         assert word in error
         assert "with an empty data directory" in error
@@ -175,7 +175,7 @@ def test_malformed_change_request_gets_an_error_response(verb: str, body: bytes)
 def test_removed_node_cannot_stage_changes() -> None:
     hand = ManualRing(3)
     node = hand.nodes["n1"]
-    node.cluster.take("w/n1", DesiredStatus(9, REMOVED, 1, 0))
+    node.cluster.merge("w/n1", DesiredStatus(9, REMOVED, 1, 0))
     assert "was removed" in stage_refused(hand, "n1", "leave", "n2")[0]
 
 
@@ -614,12 +614,12 @@ def merge(sides: Sequence[Side], rng: random.Random) -> None:
         mine = items[:]
         rng.shuffle(mine)
         for key, item in mine:
-            side.cluster.take(key, item)
+            side.cluster.merge(key, item)
     assert len({side.cluster.hash for side in sides}) == 1
 
 
 def check_wanted(cluster: ClusterState, config: Config) -> None:
-    members = cluster.planned()
+    members = cluster.target_members()
     quota = Quota(members, config.n, config.partitions)
     wanted = goals.wanted(cluster)
     loads = Counter(name for names in wanted for name in names)
@@ -645,7 +645,7 @@ def draw(rng: random.Random, side: Side, fresh: Iterator[str]) -> list[tuple[str
         if verb in ("join", "replace"):
             newcomer = rng.choice(out) if out and rng.random() < 0.5 else next(fresh)
             if newcomer not in cluster.records:
-                cluster.take(f"n/{newcomer}", JOINER._replace(zone=rng.choice(["", "a", "b"])))
+                cluster.merge(f"n/{newcomer}", JOINER._replace(zone=rng.choice(["", "a", "b"])))
             body |= {"node": newcomer} if verb == "join" else {"by": newcomer}
         verbs.append((verb, body))
     return verbs
@@ -687,7 +687,7 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
                 advance(side, rng)
         merge(sides, rng)
         tasks = max(side.cluster.tasks, default=0) if (side := sides[0]) else 0
-        if not sides[0].cluster.planned():
+        if not sides[0].cluster.target_members():
             return  # the sides together removed every member: an operator must decide
         mended = [side.changes.mend() for side in sides]
         assert len({*mended}) == 1
@@ -708,7 +708,7 @@ def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     left, right, both = (Side(name, members, config) for name in ("n1", "n2", "n3"))
     for side in (left, right, both):
         for name in ("n6", "n7"):
-            side.cluster.take(f"n/{name}", JOINER)
+            side.cluster.merge(f"n/{name}", JOINER)
     one = left.commit([("join", {"node": "n6"})])
     other = right.commit([("join", {"node": "n7"})])
     assert one != other
@@ -730,7 +730,7 @@ def test_identical_concurrent_commits_merge_into_one_task() -> None:
     members = founders(random.Random(1), 5, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
     for side in (left, right):
-        side.cluster.take("n/n6", JOINER)
+        side.cluster.merge("n/n6", JOINER)
     assert left.commit([("join", {"node": "n6"})]) == right.commit([("join", {"node": "n6"})])
     merge([left, right], random.Random(2))
     assert len(left.cluster.tasks) == 1
@@ -741,7 +741,7 @@ def crossed(zone: str = "") -> tuple[Side, Side]:
     config = Config(n=3, partitions=64)
     members = founders(random.Random(1), 5, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
-    left.cluster.take("n/n6", JOINER._replace(zone=zone))
+    left.cluster.merge("n/n6", JOINER._replace(zone=zone))
     left.commit([("join", {"node": "n6"})])
     right.commit([("leave", {"node": "n5"})])
     return left, right
@@ -782,7 +782,7 @@ def test_membership_updates_delay_replanning_but_moves_do_not() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
     assert rounds(left, ROUNDS) == 0
-    left.cluster.take("w/n4", DesiredStatus(2, IN, 2, 0))
+    left.cluster.merge("w/n4", DesiredStatus(2, IN, 2, 0))
     assert rounds(left, ROUNDS // 2, ROUNDS) == 0
     advance(left, random.Random(3))
     assert rounds(left, ROUNDS, 2 * ROUNDS) == ROUNDS - ROUNDS // 2 + 1
@@ -794,7 +794,7 @@ def test_zone_change_does_not_trigger_automatic_rebalancing() -> None:
     merge([left, right], random.Random(1))
     assert left.changes.mend()
     record = left.cluster.records["n3"]
-    left.cluster.take("n/n3", record._replace(incarnation=9, zone="b"))
+    left.cluster.merge("n/n3", record._replace(incarnation=9, zone="b"))
     assert not goals.fits(left.cluster, left.changes._config)
     assert not left.changes.mend()
     verbs, _, decision = left.changes._decision()
@@ -809,7 +809,7 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     left.commit([("leave", {"node": "n1"})])
     right.commit([("leave", {"node": "n2"})])
     merge([left, right], random.Random(1))
-    assert left.cluster.planned() == {}
+    assert left.cluster.target_members() == {}
     assert not left.changes.mend()
     left.commit([("join", {"node": "n1"})])  # cancels its leave
     assert left.cluster.status("n1") == IN
@@ -851,7 +851,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
     flat = zones == 1
     for step in range(12):
         cluster = side.cluster
-        inside = sorted(cluster.planned())
+        inside = sorted(cluster.target_members())
         before = goals.wanted(cluster)
         verb = rng.choice(["join", "join", "leave", "remove", "replace", "reweight"])
         node = rng.choice(inside)
@@ -860,7 +860,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
         newcomer = f"j{step}"
         if verb in ("join", "replace"):
             zone = cluster.records[node].zone if verb == "replace" else f"z{rng.randrange(zones)}"
-            cluster.take(f"n/{newcomer}", JOINER._replace(zone="" if flat else zone))
+            cluster.merge(f"n/{newcomer}", JOINER._replace(zone="" if flat else zone))
             body |= {"node": newcomer} if verb == "join" else {"by": newcomer}
         if verb == "replace":
             del body["weight"]
@@ -883,7 +883,7 @@ def test_removal_can_be_forced_afterwards() -> None:
     side = Side("n1", founders(random.Random(1), 5, 1), Config(n=3, partitions=16))
     side.changes._detector.dead = ["n4"]
     assert side.commit([("remove", {"node": "n4"})])
-    assert not side.cluster.forced("n4")
+    assert not side.cluster.is_force_removed("n4")
     with pytest.raises(Refusal, match="already"):
         side.changes._stage({"verb": "remove", "node": "n4"})
     assert side.commit([("remove", {"node": "n4", "force": True})])

@@ -192,8 +192,8 @@ def test_members_lists_nodes_of_every_status() -> None:
     hand.kill("n4")
     hand.run(600)
     cluster = hand.nodes["n1"].cluster
-    cluster.take("n/n5", Record(3, "far", 7, 8, "z2"))
-    cluster.take("w/n6", DesiredStatus(2, REMOVED, 4, 0))
+    cluster.merge("n/n5", Record(3, "far", 7, 8, "z2"))
+    cluster.merge("w/n6", DesiredStatus(2, REMOVED, 4, 0))
     tell(hand, "n1", "stage", verb="leave", node="n2")
     told = ask(hand, "n1", "members")
     assert (told["node"], told["hash"], told["closed"]) == ("n1", f"{cluster.hash:016x}", "")
@@ -224,7 +224,7 @@ def test_members_lists_nodes_of_every_status() -> None:
     }
     assert sum(row["replicas"] for row in rows.values()) == 24
     assert sum(row["primary"] for row in rows.values()) == 8
-    cluster.take("w/n1", DesiredStatus(2, REMOVED, 1, 0))
+    cluster.merge("w/n1", DesiredStatus(2, REMOVED, 1, 0))
     assert "was removed" in ask(hand, "n1", "members")["closed"]
 
 
@@ -249,7 +249,7 @@ def test_the_table_shows_registers_and_goals() -> None:
 def test_task_shows_changes_progress_and_blockers() -> None:
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
-    cluster.take("n/n5", Record(1, "far", 7, 8, ""))
+    cluster.merge("n/n5", Record(1, "far", 7, 8, ""))
     tell(hand, "n1", "stage", verb="join", node="n5")
     tell(hand, "n1", "stage", verb="leave", node="n2")
     task = commit(hand, "n1")
@@ -301,7 +301,7 @@ def test_tasks_report_aborted_and_superseded_states() -> None:
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     for name in ("n5", "n6"):
-        cluster.take(f"n/{name}", Record(1, "far", 7, 8, ""))
+        cluster.merge(f"n/{name}", Record(1, "far", 7, 8, ""))
     tell(hand, "n1", "stage", verb="join", node="n5")
     first = commit(hand, "n1")
     tell(hand, "n1", "abort", task=first)

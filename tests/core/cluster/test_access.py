@@ -161,7 +161,7 @@ def test_unconfirmed_joiner_trusts_unknown_keys_until_it_learns_the_ring() -> No
     access = Access(joiner)
     assert access.is_node("?" * 40)
     assert access.speaks_for("?" * 40, "n1")
-    joiner.take("k/n1", FIRST["n1"])
+    joiner.merge("k/n1", FIRST["n1"])
     assert not access.speaks_for("1" * 40, "n2"), "a known key is still bound to its node"
     joiner.confirm()
     assert not access.is_node("?" * 40)
@@ -172,7 +172,7 @@ def test_removed_node_can_authenticate_until_its_key_is_revoked() -> None:
     """It may hold the only replica of some data. FROM_STRANGER limits what it may send."""
     ring = cluster()
     access = Access(ring)
-    ring.take("w/n2", DesiredStatus(2, REMOVED, 1, 0))
+    ring.merge("w/n2", DesiredStatus(2, REMOVED, 1, 0))
     assert access.speaks_for("2" * 40, "n2")
     change_key(ring, {"name": "n2", "do": "revoke"})
     assert not access.is_node("2" * 40)
@@ -207,8 +207,8 @@ def test_revocation_wins_over_concurrent_rotation() -> None:
     here, there = cluster(), cluster()
     change_key(here, {"name": "n2", "do": "revoke"})
     change_key(there, {"name": "n2", "do": "rotate", "public": "z" * 40})
-    there.take("k/n2", here.keys["n2"])
-    here.take("k/n2", there.keys["n2"])
+    there.merge("k/n2", here.keys["n2"])
+    here.merge("k/n2", there.keys["n2"])
     assert here.keys["n2"] == there.keys["n2"]
     assert not here.keys["n2"].publics
 

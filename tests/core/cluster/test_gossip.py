@@ -147,7 +147,7 @@ def test_gossip_starts_as_soon_as_a_peer_comes_up():
     some = Ring(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
-    some.cluster("n2").take(*status_item("n9"))
+    some.cluster("n2").merge(*status_item("n9"))
     some.heal()
     some.run(150)
     assert some.same()
@@ -178,7 +178,7 @@ def test_pushed_updates_do_not_confirm_membership():
     some.isolate("n1")
     some.start("n1")
     some.tell("n2", "n1", items_message(some, [status_item("n4")]))
-    assert some.cluster("n1").belongs("n4")
+    assert some.cluster("n1").is_member("n4")
     assert not some.cluster("n1").confirmed
 
 
@@ -216,8 +216,8 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
     for partition in range(0, 4096, 3):
         owners = ("n2", "n3", "n1")
-        some.cluster("n3").take(f"g/{partition}", (1, tie_of(owners, ()), owners))
-    some.cluster("n3").news.clear()
+        some.cluster("n3").merge(f"g/{partition}", (1, tie_of(owners, ()), owners))
+    some.cluster("n3").changed_keys.clear()
     some.sent.clear()
     some.start("n9", founders=(), seeds=["n3"], run=200)
     assert some.same("n3", "n9")
@@ -239,7 +239,7 @@ def test_large_differences_are_reconciled_in_both_directions():
                 1, ring.STABLE, some.cluster(name).table.owners(partition), ()
             )
             some.cluster(name).adopt(partition, ownership)
-        some.cluster(name).news.clear()
+        some.cluster(name).changed_keys.clear()
     some.sent.clear()
     some.nodes["n1"].gossip.hurry(["n2"])
     some.run(200)
@@ -257,7 +257,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
     some.sent.clear()
     some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(40)
-    told = [name for name in some.nodes if some.cluster(name).belongs("n9")]
+    told = [name for name in some.nodes if some.cluster(name).is_member("n9")]
     assert len(told) >= 6
     words = [message for name in some.nodes for message in some.spoken(name)]
     assert len(words) <= 8 * g.NEWS_PEERS, "each node forwards the update once"
@@ -266,7 +266,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
 def test_rounds_spread_updates_that_were_not_pushed():
     some = Ring(nodes=8, gossip_ms=100)
     some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
-    some.cluster("n4").news.clear()
+    some.cluster("n4").changed_keys.clear()
     some.run(100 * 12)
     assert some.same()
 
@@ -277,11 +277,11 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
     some.run(500)
     some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(300)
-    assert some.cluster("n1").news
+    assert some.cluster("n1").changed_keys
     some.heal()
     some.run(300)
     assert some.same()
-    assert not some.cluster("n1").news
+    assert not some.cluster("n1").changed_keys
 
 
 def test_too_many_updates_are_left_to_rounds():
@@ -365,7 +365,7 @@ def test_wiped_node_at_a_new_address_supersedes_its_old_record():
 def test_node_listed_in_its_own_seeds_does_not_gossip_with_itself():
     some = Ring()
     some.tell("n1", "n1", items_message(some, [status_item("n9")]))
-    assert not some.cluster("n1").belongs("n9")
+    assert not some.cluster("n1").is_member("n9")
     assert some.nodes["n1"].stats["refused_own_name"] == 1
     some.kill("n1")
     some.sent.clear()
@@ -407,7 +407,7 @@ def test_removed_node_learns_of_its_removal_on_first_contact(disk):
     assert reason.startswith(f"n1 was removed from the ring: {advice}")
     some.run(500)
     assert "n1" not in some.cluster("n1").table.members
-    assert all(some.cluster(name).gone("n1") for name in some.nodes)
+    assert all(some.cluster(name).has_departed("n1") for name in some.nodes)
     some.kill("n1")
     some.isolate("n1")
     some.start("n1", run=50)
@@ -448,8 +448,8 @@ def test_only_the_address_is_accepted_from_a_removed_node():
     claims = [status_item("n8"), status_item("n3", it.REMOVED), status_item("n2", it.IN, 9), record]
     some.tell("n1", "n2", items_message(some, claims))
     cluster = some.cluster("n2")
-    assert not cluster.belongs("n8")
-    assert cluster.belongs("n3")
+    assert not cluster.is_member("n8")
+    assert cluster.is_member("n3")
     assert cluster.desired_statuses["n2"].ver == 1
     assert cluster.hash != before
     assert cluster.member("n1").peer_port == 7009
@@ -516,10 +516,10 @@ def test_request_from_an_unknown_member_triggers_gossip():
     some.lose = lambda src, dst, message: dst == "n3" and type(message) in SPOKEN
     some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(150)
-    assert not some.cluster("n3").belongs("n9")
+    assert not some.cluster("n3").is_member("n9")
     some.heal()
     some.tell("n9", "n3", m.Fetch(1, 100, some.full(), 1, 0, b""), ms=120)
-    assert some.cluster("n3").belongs("n9")
+    assert some.cluster("n3").is_member("n9")
 
 
 def test_node_with_different_ring_settings_is_rejected_and_logged_once():
@@ -529,8 +529,8 @@ def test_node_with_different_ring_settings_is_rejected_and_logged_once():
     some.cluster("n1").change("w/n8", DesiredStatus(1, it.IN, 1, 0))
     some.cluster("n2").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(1000)
-    assert not some.cluster("n2").belongs("n8")
-    assert not some.cluster("n1").belongs("n9")
+    assert not some.cluster("n2").is_member("n8")
+    assert not some.cluster("n1").is_member("n9")
     events = [event for event in some.nodes["n2"].events if "settings" in event[0]]
     assert events == [
         (
@@ -582,8 +582,8 @@ def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
     )
     some.run(250)
     assert some.nodes["n2"].stats["ring_items_refused"] == 2
-    assert {some.cluster(name).belongs("n9") for name in some.nodes} == {True}
-    assert {some.cluster(name).gone("n3") for name in some.nodes} == {False}
+    assert {some.cluster(name).is_member("n9") for name in some.nodes} == {True}
+    assert {some.cluster(name).has_departed("n3") for name in some.nodes} == {False}
     assert not [x for x in some.sent if isinstance(x[2], m.Items) and bad in x[2].items]
     assert ("refused what a node tells of the ring", "n1", 2) in some.nodes["n2"].events
 
@@ -672,10 +672,10 @@ def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
     for partition in range(1024):
         ownership = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
         some.cluster("n1")._set(f"r/{partition}", ownership)
-    some.cluster("n1").news.clear()
+    some.cluster("n1").changed_keys.clear()
     for partition in range(1024, 2048):
         some.cluster("n1").adopt(partition, ring.proposal(1, ring.STABLE, ("n2", "n1"), ()))
-    some.cluster("n1").news.clear()
+    some.cluster("n1").changed_keys.clear()
     some.run(50 * 40)
     rounds = {ownership.round for ownership in some.cluster("n2").table.ownerships[1024:]}
     assert rounds == {1}
@@ -706,7 +706,7 @@ def test_rounds_converge_without_pushed_updates():
     crowd = gossiping.GossipCluster(100, 3)
     crowd.run(2000)
     crowd.commit("n7", "n8x")
-    crowd.talkers["n7"].cluster.news.clear()
+    crowd.talkers["n7"].cluster.changed_keys.clear()
     assert crowd.run_until_same() <= 12
 
 

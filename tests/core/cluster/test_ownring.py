@@ -97,7 +97,7 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
     assert known.goals[3].owners == ("n3", "n2", "n1")
 
     alone = cluster(MemoryStore(), NEW, "z")  # a node with the same configuration and an empty disk
-    assert known.take_all((key, alone.item(key)) for key in ("w/n1", "w/n2", "n/n2")) == (0, 0)
+    assert known.merge_all((key, alone.item(key)) for key in ("w/n1", "w/n2", "n/n2")) == (0, 0)
 
 
 def test_clone_with_a_different_member_list_is_rejected(store: MemoryStore) -> None:

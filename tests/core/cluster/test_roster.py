@@ -11,7 +11,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.cluster import items as it
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.cluster_state import TWIN_CLAIMS, ClusterState
+from dynamo.core.cluster.cluster_state import DUPLICATE_CLAIMS, ClusterState
 from dynamo.core.cluster.items import DesiredStatus, Goal, Record, Staged, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
@@ -110,9 +110,9 @@ def test_merge_is_independent_of_order_and_duplicates(sent, rng):
     rng.shuffle(again)
     one, two = cluster(), cluster()
     for key, item in sent:
-        one.take(key, item)
+        one.merge(key, item)
     for key, item in again:
-        two.take(key, item)
+        two.merge(key, item)
     own = "n/" + ME.name  # refuting a claim twice takes a higher incarnation than once
     first, second = everything(one), everything(two)
     assert first.pop(own)[1:] == second.pop(own)[1:]
@@ -132,10 +132,10 @@ def test_two_nodes_converge_after_exchanging_all_items(sent):
     """G1: they merge each other's current state, not the original updates."""
     one, two = cluster(), cluster(me=FOUNDERS[1])
     for i, (key, item) in enumerate(sent):
-        (one, two)[i % 2].take(key, item)
+        (one, two)[i % 2].merge(key, item)
     for _ in range(2):  # the second pass carries each node's refutations
         for here, there in ((one, two), (two, one)):
-            here.take_all(list(everything(there).items()))
+            here.merge_all(list(everything(there).items()))
     assert everything(one) == everything(two)
     assert one.hash == two.hash
 
@@ -144,7 +144,7 @@ def test_two_nodes_converge_after_exchanging_all_items(sent):
 def test_cluster_state_survives_a_restart(sent):
     store = MemoryStore()
     first = cluster(store=store)
-    first.take_all(sent)
+    first.merge_all(sent)
     store.commit()
     again = cluster(store=store)
     again.check()
@@ -152,7 +152,7 @@ def test_cluster_state_survives_a_restart(sent):
     assert (again.hash, again.buckets()) == (first.hash, first.buckets())
     assert again.table.ownerships == first.table.ownerships
     assert again.closed == first.closed
-    assert not again.news
+    assert not again.changed_keys
 
 
 def test_task_limit_keeps_the_latest_tasks_in_any_order():
@@ -161,9 +161,9 @@ def test_task_limit_keeps_the_latest_tasks_in_any_order():
     task = Task(it.RUNNING, 1, (), ())
     one, two = cluster(), cluster()
     for number in numbers:
-        one.take(f"t/{number}", task)
+        one.merge(f"t/{number}", task)
     for number in reversed(numbers):
-        two.take(f"t/{number}", task)
+        two.merge(f"t/{number}", task)
     assert one.hash == two.hash
     assert sorted(one.tasks) == list(numbers)[-it.TASKS_MAX :]
     one.check()
@@ -172,13 +172,13 @@ def test_task_limit_keeps_the_latest_tasks_in_any_order():
 def test_older_item_never_replaces_a_newer_one():
     """Invariants G1 and R3."""
     some = cluster()
-    assert some.take("w/n4", (5, it.IN, 1, 0))
-    assert not some.take("w/n4", (5, it.IN, 1, 0))
-    assert not some.take("w/n4", (4, it.LEAVING, 9, 0))
+    assert some.merge("w/n4", (5, it.IN, 1, 0))
+    assert not some.merge("w/n4", (5, it.IN, 1, 0))
+    assert not some.merge("w/n4", (4, it.LEAVING, 9, 0))
     higher = ring.proposal(3, ring.COPYING, ("n1", "n2"), ("n1", "n4"))
     assert some.adopt(2, higher)
     assert not some.adopt(2, ring.proposal(2, ring.STABLE, ("n5",), ()))
-    assert not some.take("r/2", some.table.ownerships[2])
+    assert not some.merge("r/2", some.table.ownerships[2])
     assert some.table.ownerships[2] == higher
 
 
@@ -196,10 +196,10 @@ def test_local_change_must_be_newer_than_the_current_item():
 def test_left_and_removed_statuses_are_final(status, sent):
     """Invariant G2."""
     some = cluster()
-    some.take("w/n3", (1, status, 1, 0))
+    some.merge("w/n3", (1, status, 1, 0))
     for key, item in [*sent, ("w/n3", (it.JUMP_MAX, it.IN, 1, 0))]:
-        some.take(key, item)
-    assert some.gone("n3")
+        some.merge(key, item)
+    assert some.has_departed("n3")
     assert "n3" not in some.table.members
     assert "n3" not in some.peers()
 
@@ -209,11 +209,11 @@ def test_removed_node_refuses_clients_even_after_a_restart():
     some = cluster(store=store)
     some.confirm()
     assert some.closed is None
-    some.take("w/n1", (2, it.REMOVED, 1, 0))
+    some.merge("w/n1", (2, it.REMOVED, 1, 0))
     assert some.closed == (NOT_A_MEMBER, "n1 was removed from the ring: ask another node")
     store.commit()
     assert cluster(store=store).closed == some.closed
-    some.take("w/n1", (9, it.IN, 1, 0))
+    some.merge("w/n1", (9, it.IN, 1, 0))
     assert some.closed is not None
 
 
@@ -259,12 +259,12 @@ def test_invalid_item_is_rejected_without_effect(key, item):
     """G3: one flipped bit in a gossiped counter can stop a whole ring."""
     some = cluster()
     before, people = everything(some), some.membership_version
-    some.news.clear()
+    some.changed_keys.clear()
     with pytest.raises(Malformed):
-        some.take(key, item)
-    assert some.take_all([(key, item)]) == (0, 1)
+        some.merge(key, item)
+    assert some.merge_all([(key, item)]) == (0, 1)
     assert some.stats["ring_items_refused"] == 1
-    assert (everything(some), some.membership_version, some.news) == (before, people, {})
+    assert (everything(some), some.membership_version, some.changed_keys) == (before, people, {})
     some.check()
 
 
@@ -288,7 +288,7 @@ def test_garbage_is_refused_and_never_raises_anything_else(sent):
     """Invariant G3."""
     some = cluster()
     known = some.hash
-    learnt, _ = some.take_all(sent)
+    learnt, _ = some.merge_all(sent)
     assert learnt or some.hash == known
     some.check()
 
@@ -303,8 +303,8 @@ def test_item_with_a_flipped_byte_is_rejected_or_still_valid(real, at, flip, aro
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError, TypeError):
         return
     one, two = cluster(), cluster()
-    one.take_all([*around, (key, item)])
-    two.take_all([(key, item), *around])
+    one.merge_all([*around, (key, item)])
+    two.merge_all([(key, item), *around])
     one.check()
     assert everything(one) == everything(two)
     for name, held in everything(one).items():
@@ -314,17 +314,17 @@ def test_item_with_a_flipped_byte_is_rejected_or_still_valid(real, at, flip, aro
 def test_invalid_item_does_not_block_valid_items():
     some = cluster()
     good = ("w/n4", (1, it.IN, 1, 0))
-    assert some.take_all([("r/99", GOOD), good, ("w/n4", None)]) == (1, 2)
-    assert some.belongs("n4")
+    assert some.merge_all([("r/99", GOOD), good, ("w/n4", None)]) == (1, 2)
+    assert some.is_member("n4")
 
 
 def test_number_of_node_records_is_bounded():
     """B1: a peer with the cluster secret cannot exhaust memory by inventing node names."""
     some = cluster()
-    learnt, _ = some.take_all([(f"n/x{i}", (1, "h", 1, 2, "")) for i in range(it.NODES_MAX + 50)])
+    learnt, _ = some.merge_all([(f"n/x{i}", (1, "h", 1, 2, "")) for i in range(it.NODES_MAX + 50)])
     assert learnt == it.NODES_MAX - 3
     assert len(some.records) == it.NODES_MAX
-    assert some.take("n/n2", (3, "h", 1, 2, "")), "existing records can still be updated"
+    assert some.merge("n/n2", (3, "h", 1, 2, "")), "existing records can still be updated"
 
 
 # --- G4 -------------------------------------------------------------------------------------------
@@ -334,11 +334,11 @@ def test_node_refutes_a_newer_false_record_of_itself():
     """Invariant G4."""
     some = cluster()
     mine = some.records["n1"]
-    assert not some.take("n/n1", mine)
-    assert not some.take("n/n1", mine._replace(incarnation=0, host="elsewhere"))
-    assert some.take("n/n1", mine._replace(incarnation=7, host="elsewhere"))
+    assert not some.merge("n/n1", mine)
+    assert not some.merge("n/n1", mine._replace(incarnation=0, host="elsewhere"))
+    assert some.merge("n/n1", mine._replace(incarnation=7, host="elsewhere"))
     assert some.records["n1"] == mine._replace(incarnation=8)
-    assert "n/n1" in some.news
+    assert "n/n1" in some.changed_keys
 
 
 def test_duplicate_node_name_is_logged_once():
@@ -346,8 +346,8 @@ def test_duplicate_node_name_is_logged_once():
     some = cluster()
     for turn in range(10):
         claim = some.records["n1"]._replace(incarnation=10 * turn + 9, host="10.0.0.7")
-        assert [event[0] for event in some.events] == ["namesake"] * (turn >= TWIN_CLAIMS)
-        some.take("n/n1", claim)
+        assert [event[0] for event in some.events] == ["namesake"] * (turn >= DUPLICATE_CLAIMS)
+        some.merge("n/n1", claim)
     assert some.events == [("namesake", "10.0.0.7:7001")]
 
 
@@ -358,7 +358,7 @@ def test_node_on_an_old_disk_supersedes_its_former_incarnations():
     store.commit()
     moved = cluster(store=store, me=ME._replace(host="10.0.0.9"))
     assert moved.records["n1"] == Record(2, "10.0.0.9", 7000, 7001, "")
-    moved.take("n/n1", Record(9, "10.0.0.5", 7000, 7001, ""))
+    moved.merge("n/n1", Record(9, "10.0.0.5", 7000, 7001, ""))
     assert moved.records["n1"] == Record(10, "10.0.0.9", 7000, 7001, "")
 
 
@@ -393,12 +393,12 @@ def test_joiner_reports_why_it_is_not_serving():
     some = cluster(founders=(), me=ME._replace(name="n4"))
     assert some.closed is not None
     assert some.closed[0] == NOT_READY
-    some.take_all(list(everything(cluster()).items()))
+    some.merge_all(list(everything(cluster()).items()))
     some.confirm()
     assert some.closed is not None
     assert some.closed[0] == NOT_A_MEMBER
     assert "dynamo cluster join n4" in some.closed[1]
-    some.take("w/n4", (1, it.IN, 1, 0))
+    some.merge("w/n4", (1, it.IN, 1, 0))
     assert some.closed is None
 
 
@@ -407,10 +407,10 @@ def test_member_is_not_ready_until_it_knows_the_owners_of_every_partition():
     some = cluster(founders=(), me=ME._replace(name="n4"))
     known = everything(cluster()) | {"w/n4": (1, it.IN, 1, 0)}
     last = known.pop("r/7")
-    some.take_all(list(known.items()))
+    some.merge_all(list(known.items()))
     some.confirm()
     assert some.closed == (NOT_READY, "n4 is still receiving the partition ownership table")
-    some.take("r/7", last)
+    some.merge("r/7", last)
     assert some.closed is None
 
 
@@ -425,7 +425,7 @@ def test_partial_cluster_state_prevents_bootstrap(known):
     item = (
         DesiredStatus(1, it.REMOVED, 1, 0) if known == "w/n1" else ring.proposal(4, 0, ("n5",), ())
     )
-    some.take(known, item)
+    some.merge(known, item)
     store.commit()
     again = cluster(store=store)
     assert again.item(known) == item
@@ -436,7 +436,9 @@ def test_partial_cluster_state_prevents_bootstrap(known):
 def test_initial_members_agree_except_for_their_own_records():
     one, two = everything(cluster()), everything(cluster(me=FOUNDERS[1]))
     assert {key for key in one if one[key] != two[key]} == {"n/n1", "n/n2"}
-    assert list(cluster().news) == ["n/n1"], "only the node's own record is new to its peers"
+    assert list(cluster().changed_keys) == ["n/n1"], (
+        "only the node's own record is new to its peers"
+    )
 
 
 # --- derived state --------------------------------------------------------------------------------
@@ -445,16 +447,16 @@ def test_initial_members_agree_except_for_their_own_records():
 def test_merged_items_update_the_table_and_change_trackers():
     some = cluster()
     changes, people = some.table.changes, some.membership_version
-    some.take_all([("n/n4", (1, "h", 1, 2, "z")), ("w/n4", (1, it.IN, 3, 0))])
+    some.merge_all([("n/n4", (1, "h", 1, 2, "z")), ("w/n4", (1, it.IN, 3, 0))])
     assert some.table.members["n4"] == Member("n4", "h", 1, 2, "z", 3)
     assert some.membership_version == people + 1, "items merged together count as one change"
     assert some.table.changes > changes
     assert some.peers() == ["n2", "n3", "n4"]
-    some.moved.clear()
-    some.take("g/3", (1, tie_of(("n4",), ()), ("n4",)))
-    some.take("r/5", GOOD)
-    assert list(some.moved) == [3, 5]
-    assert some.planned()["n4"] == ("z", 3)
+    some.changed_partitions.clear()
+    some.merge("g/3", (1, tie_of(("n4",), ()), ("n4",)))
+    some.merge("r/5", GOOD)
+    assert list(some.changed_partitions) == [3, 5]
+    assert some.target_members()["n4"] == ("z", 3)
 
 
 def test_gossip_buckets_match_the_partition_count():

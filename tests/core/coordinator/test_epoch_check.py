@@ -912,7 +912,7 @@ def test_node_coordinates_itself_when_no_replica_is_serving():
 
 def test_removed_node_rejects_requests_for_its_own_partitions():
     hand = Still()
-    assert hand.nodes[hand.a].cluster.take("w/" + hand.a, (2, REMOVED, 1, 0))
+    assert hand.nodes[hand.a].cluster.merge("w/" + hand.a, (2, REMOVED, 1, 0))
     answer = hand.put(hand.a, "v")
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.NOT_A_MEMBER, 0)
     put = m.Put(3, 500, hand.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
@@ -927,7 +927,7 @@ def test_removed_node_does_not_accept_hints():
     hand = Still(6)
     hand.put(hand.a, "v")
     (member, removed) = hand.rest
-    assert hand.nodes[removed].cluster.take("w/" + removed, (2, REMOVED, 1, 0))
+    assert hand.nodes[removed].cluster.merge("w/" + removed, (2, REMOVED, 1, 0))
     hint = hand.replicate(hand.r0, hint_target=hand.c)
     for name, status in ((member, m.STORED), (removed, m.NO_SPACE)):
         (answer,) = hand.ask(name, hint)

@@ -327,14 +327,14 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     hand.nodes[hand.b].cluster.change(f"w/{new}", desired._replace(ver=desired.ver + 1, status=OUT))
     hand.run(200)
     rosters = [node.cluster for node in hand.nodes.values()]
-    assert all(cluster.belongs(new) and new in cluster.table.members for cluster in rosters)
+    assert all(cluster.is_member(new) and new in cluster.table.members for cluster in rosters)
     assert hand.nodes[new].cluster.closed is None
     assert hand.read(hand.a, r=3) == ["v"]
     for partition in range(4):
         owners = hand.nodes[hand.a].table.ownerships[partition].current
         other = next(name for name in hand.names if name not in (*owners, new))
         hand.go(*(other if name == new else name for name in owners), partition=partition)
-    hand.until(lambda: not any(cluster.belongs(new) for cluster in rosters))
+    hand.until(lambda: not any(cluster.is_member(new) for cluster in rosters))
     assert "does not belong" in hand.nodes[new].cluster.closed[1]
     assert all(new not in cluster.table.members for cluster in rosters)
     for cluster in rosters:

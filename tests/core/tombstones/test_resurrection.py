@@ -36,7 +36,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
     )
     hand.settle(2_000)
     assert [hand.read(name) for name in (a, b, d)] == [[], [], []]
-    assert hand.nodes[c].cluster.gone(c)
+    assert hand.nodes[c].cluster.has_departed(c)
 
 
 def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
@@ -48,7 +48,7 @@ def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
             hand.kill(name)
             hand.start(name)
             hand.run(60)
-    hand.nodes[a].cluster.take(f"c/{hand.partition()}", [1_003])
+    hand.nodes[a].cluster.merge(f"c/{hand.partition()}", [1_003])
     hand.run(1_500)
     d = next(name for name in hand.names if name not in hand.owners())
     hand.put(a, "v")
