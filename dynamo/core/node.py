@@ -399,7 +399,7 @@ class Node:
         else:
             self.stats["refused_of_strangers"] += 1
             self._wake(self._now_ms)
-            self.gossip.stranger(sender)
+            self.gossip.on_non_member(sender)
 
     def _run_due(self, now_ms: int) -> None:
         """Run every background component."""

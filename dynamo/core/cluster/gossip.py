@@ -16,8 +16,8 @@ A node without cluster state sends BUCKETS to every known peer and has the state
 trip. Every node also does this at startup, to learn the latest boot that its peers have seen of it.
 
 Validation: frames carry the cluster tag, every gossip message carries the ring settings (the
-`promise`: n, r, w, partitions), and items are checked individually (G3). From a node that has left
-or was removed, only the address is accepted, so that it can be notified.
+field `promise`: n, r, w, partitions), and items are checked individually (G3). From a node that has
+left or was removed, only the address is accepted, so that it can be notified.
 
 Steps of ITEMS
     NEWS   unsolicited, or not to be continued
@@ -57,32 +57,32 @@ NEWS, PART, LAST = range(3)
 
 MESSAGE_BYTES = 32 << 10
 ITEMS_MAX = 20_000  # per message, regardless of size
-NEWS_PEERS = 3  # peers to which each change is pushed
+PUSH_PEERS = 3  # peers to which each change is pushed
 # With more changed items than this, comparing hashes is cheaper than pushing them.
-NEWS_MAX = 512
-NEWS_MS = 100  # minimum interval between pushes; a tenth of a round if that is shorter
+PUSH_ITEMS_MAX = 512
+PUSH_MS = 100  # minimum interval between pushes; a tenth of a round if that is shorter
 FIRST_PEERS = 16  # peers queried at once by a node that has no cluster state yet
 FIRST_RETRY_MS = 50
 HURRIED_MAX = 4
-DOUBTED_EVERY = 8  # one round in this many goes to a peer that is not up, and one to a seed
+NOT_UP_EVERY = 8  # one round in this many goes to a peer that is not up, and one to a seed
 GONE_ROUNDS = 10  # a departed node gossips this many times less often
 REFUSED_MS = 15_000  # how long a node with different settings is reported after its last message
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Met:
+class _PeerRecord:
     """The result of the last exchange with a peer."""
 
-    __slots__ = ("heard_ms", "promise", "refused_ms", "run_id", "same", "told_ms")
+    __slots__ = ("heard_ms", "notified_ms", "refused_ms", "run_id", "same", "settings")
 
     def __init__(self) -> None:
         self.heard_ms = -1
         self.run_id = 0
         self.same = False
-        self.promise: list[Any] = []  # the peer's ring settings, if they differ
+        self.settings: list[Any] = []  # the peer's ring settings, if they differ
         self.refused_ms = -1  # when it last sent different settings
-        self.told_ms = -1  # when it was last notified that it is out of the ring
+        self.notified_ms = -1  # when it was last notified that it is out of the ring
 
 
 class Gossip:
@@ -102,19 +102,19 @@ class Gossip:
         own = f"{self._cluster.me.host}:{self._cluster.me.peer_port}"
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds) if seed != own]
         self._discovers = False
-        self._promise = list(fixed_settings.effective(context.config).values())
+        self._settings = list(fixed_settings.effective(context.config).values())
         self.rounds = 0
         self.now_ms = 0
         self._due_ms = 0
-        self._news_due_ms = 0
+        self._push_due_ms = 0
         self._first_wait_ms = min(FIRST_RETRY_MS, context.config.gossip_ms)
         self._hurried: dict[str, None] = {}
-        self._met: dict[str, _Met] = {}
+        self._peer_records: dict[str, _PeerRecord] = {}
         self._peers: list[str] = []
-        self._people = -1
+        self._membership_version = -1
         # Whether this node is querying all peers (see `rollback`), and which have fully replied.
-        self.asking = False
-        self.told: dict[str, None] = {}
+        self.querying_all = False
+        self.replied: dict[str, None] = {}
 
     # --- schedule ---------------------------------------------------------------------------------
 
@@ -124,21 +124,21 @@ class Gossip:
         if now_ms >= self._due_ms:
             self.rounds += 1
             self._detector.muted = self._cluster.has_departed(self._cluster.name)
-            if self._cluster.confirmed and not self.asking:
+            if self._cluster.confirmed and not self.querying_all:
                 self._round(now_ms)
             else:
-                self._ask_all(now_ms)
-        if (self._cluster.changed_keys or self._hurried) and now_ms >= self._news_due_ms:
-            self._news_due_ms = now_ms + max(1, min(NEWS_MS, self._config.gossip_ms // 10))
+                self._query_all(now_ms)
+        if (self._cluster.changed_keys or self._hurried) and now_ms >= self._push_due_ms:
+            self._push_due_ms = now_ms + max(1, min(PUSH_MS, self._config.gossip_ms // 10))
             for name in self._hurried:
-                self._speak(name)
+                self._start_exchange(name)
             self._hurried.clear()
-            self._tell_news()
+            self._push_changes()
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
         if self._cluster.changed_keys or self._hurried:
-            return min(self._due_ms, self._news_due_ms)
+            return min(self._due_ms, self._push_due_ms)
         return self._due_ms
 
     def hurry(self, names: list[str]) -> None:
@@ -159,10 +159,10 @@ class Gossip:
             for name, record in self._cluster.records.items()
             if self._detector.state(name) is UP
         }
-        found = [seed for seed in self._seeds if seed not in reached]
-        return found if len(found) <= HURRIED_MAX else self._rng.sample(found, HURRIED_MAX)
+        seeds = [seed for seed in self._seeds if seed not in reached]
+        return seeds if len(seeds) <= HURRIED_MAX else self._rng.sample(seeds, HURRIED_MAX)
 
-    def _ask_all(self, now_ms: int) -> None:
+    def _query_all(self, now_ms: int) -> None:
         self._due_ms = now_ms + self._first_wait_ms
         self._first_wait_ms = min(2 * self._first_wait_ms, self._config.gossip_ms)
         peers = self._known_peers()
@@ -181,22 +181,22 @@ class Gossip:
             wait_ms *= GONE_ROUNDS
         # Jitter keeps the nodes' rounds from synchronising and hitting one node at once.
         self._due_ms = now_ms + max(1, wait_ms * self._rng.randrange(75, 126) // 100)
-        if self._discovers and (self._detector.peers_not_up or not self.rounds % DOUBTED_EVERY):
+        if self._discovers and (self._detector.peers_not_up or not self.rounds % NOT_UP_EVERY):
             for seed in self.unreached_seeds():  # a peer may have moved there
-                self._speak(seed)
-        choice = self._rng.randrange(DOUBTED_EVERY)
+                self._start_exchange(seed)
+        choice = self._rng.randrange(NOT_UP_EVERY)
         if choice == 0 and self._seeds:
-            self._speak(self._rng.choice(self._seeds))
+            self._start_exchange(self._rng.choice(self._seeds))
             return
         name = self._pick(up=choice != 1)
         if name:
-            self._speak(name)
+            self._start_exchange(name)
         elif self._seeds:
-            self._speak(self._rng.choice(self._seeds))
+            self._start_exchange(self._rng.choice(self._seeds))
 
     def _known_peers(self) -> list[str]:
-        if self._people != self._cluster.membership_version:
-            self._people = self._cluster.membership_version
+        if self._membership_version != self._cluster.membership_version:
+            self._membership_version = self._cluster.membership_version
             self._peers = self._cluster.peers()
         return self._peers
 
@@ -215,13 +215,13 @@ class Gossip:
                 return self._rng.choice(fitting)
         return self._rng.choice(peers)
 
-    def _speak(self, receiver: str) -> None:
+    def _start_exchange(self, receiver: str) -> None:
         """Start an exchange with a peer or a seed address."""
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
-        self._send(receiver, m.Gossip(self._promise, self._run_id, self._cluster.hash, LEVEL))
+        self._send(receiver, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL))
 
-    def introduce(self) -> None:
+    def announce_address(self) -> None:
         """Announce this node's address to all peers, which may have an outdated one."""
         for receiver in self._known_peers():
             self._introduce(receiver)
@@ -234,15 +234,15 @@ class Gossip:
         key = "n/" + self._cluster.name
         return [key, self._cluster.item(key)]
 
-    def _tell_news(self) -> None:
+    def _push_changes(self) -> None:
         """Push as many local changes as fit in one message. The rest are sent next time."""
         cluster, news = self._cluster, self._cluster.changed_keys
-        if not cluster.confirmed or len(news) > NEWS_MAX:
+        if not cluster.confirmed or len(news) > PUSH_ITEMS_MAX:
             # Peers already know what a new node learns. It sent its record before its queries.
             self.stats["gossip_news_left_to_rounds"] += len(news)
             news.clear()
             return
-        receivers = self._some_up(NEWS_PEERS)
+        receivers = self._sample_up(PUSH_PEERS)
         if not receivers and self._known_peers():
             return  # keep the changes until a peer is up
         items: list[list[Any]] = []
@@ -259,7 +259,7 @@ class Gossip:
             for name in receivers:
                 self._send_items(name, NEWS, items, [])
 
-    def _some_up(self, count: int) -> list[str]:
+    def _sample_up(self, count: int) -> list[str]:
         peers = self._known_peers()
         if self._detector.peers_not_up:
             peers = [name for name in peers if self._detector.state(name) is UP]
@@ -268,21 +268,21 @@ class Gossip:
     # --- incoming messages ------------------------------------------------------------------------
 
     def on_gossip(self, sender: str, message: m.Gossip, sent_at_ms: int) -> None:
-        if not self._listens_to(sender, message.promise, message.life, message.level):
+        if not self._accepts_from(sender, message.promise, message.life, message.level):
             return
-        same = self._met[sender].same = message.hash == self._cluster.hash
+        same = self._peer_records[sender].same = message.hash == self._cluster.hash
         if same:
             self._send_items(sender, LAST, [], [])
         else:
             self._send_hashes(sender)
 
     def on_buckets(self, sender: str, message: m.Buckets, sent_at_ms: int) -> None:
-        if not self._listens_to(sender, message.promise, message.life, message.level):
+        if not self._accepts_from(sender, message.promise, message.life, message.level):
             return
         theirs = self._hashes(message.hashes)
         mine = self._cluster.bucket_hashes()
         differing = [b for b in sorted({**mine, **theirs}) if mine.get(b, 0) != theirs.get(b, 0)]
-        self._met[sender].same = not differing
+        self._peer_records[sender].same = not differing
         if differing:
             turn = self._rng.randrange(len(differing))
             differing = differing[turn:] + differing[:turn]
@@ -290,11 +290,11 @@ class Gossip:
         sent: list[list[int]] = []
         size = 0
         for bucket in differing:
-            found = [[key, self._cluster.item(key)] for key in self._cluster.keys_in(bucket)]
-            size += sum([_size(key, item) for key, item in found])
+            bucket_items = [[key, self._cluster.item(key)] for key in self._cluster.keys_in(bucket)]
+            size += sum([_size(key, item) for key, item in bucket_items])
             if size > MESSAGE_BYTES and sent:
                 break
-            items += found
+            items += bucket_items
             sent.append([bucket, mine.get(bucket, 0)])
         whole = len(sent) == len(differing)
         if not whole:  # a new node needs this node's address to continue
@@ -306,30 +306,30 @@ class Gossip:
         if len(items) > ITEMS_MAX or not all(_is_pair(entry) for entry in items):
             raise Malformed("cluster state must be a list of keys and items")
         wanted = self._hashes(message.buckets)
-        if not self._listens_to(sender, message.promise, message.life, message.level, items):
-            if wanted and message.promise == self._promise and self._cluster.has_departed(sender):
+        if not self._accepts_from(sender, message.promise, message.life, message.level, items):
+            if wanted and message.promise == self._settings and self._cluster.has_departed(sender):
                 self._send_back(sender, wanted, items, NEWS)
             return
         if message.grouped:
             groups.mark_in_use(self._cluster.store, self._cluster.turn)
-        learnt, refused = self._cluster.merge_all(items)
-        self.stats["gossip_items_taken"] += learnt
+        merged, refused = self._cluster.merge_all(items)
+        self.stats["gossip_items_taken"] += merged
         if refused:
             self._cluster.events.append(("refused what a node tells of the ring", sender, refused))
         if items:
             self._check_address(sender, items)
-        goes_on = message.step == PART and learnt > 0
+        continues = message.step == PART and merged > 0
         if wanted:
             # Only one side continues. Otherwise, each exchange would start two more.
-            self._send_back(sender, wanted, items, NEWS if goes_on else message.step)
-        if goes_on:
+            self._send_back(sender, wanted, items, NEWS if continues else message.step)
+        if continues:
             self._send_hashes(sender)
         if message.step == LAST and message.heard == self._run_id:
-            self._met[sender].same = not refused
+            self._peer_records[sender].same = not refused
             if self._cluster.is_member(sender):
                 self._cluster.confirm()  # G5
-                if self.asking:
-                    self.told[sender] = None
+                if self.querying_all:
+                    self.replied[sender] = None
 
     def _send_back(
         self, sender: str, wanted: dict[int, int], items: list[list[Any]], step: int
@@ -355,29 +355,29 @@ class Gossip:
 
     # --- sender validation ------------------------------------------------------------------------
 
-    def _listens_to(
+    def _accepts_from(
         self,
         sender: str,
-        promise: list[Any],
+        settings: list[Any],
         run_id: int,
         level: int,
         items: Sequence[list[Any]] = (),
     ) -> bool:
         """Return whether to accept cluster state from the sender."""
-        met = self._meet(sender)
-        if promise != self._promise:
-            self._refuse_promise(sender, met, promise)
-            self._answer_promise(sender, items)
+        peer = self._peer_record(sender)
+        if settings != self._settings:
+            self._refuse_settings(sender, peer, settings)
+            self._send_settings(sender, items)
             return False
         if level < GROUPS and self._cluster.turn.grouped:
-            if met.run_id != run_id:  # once per run of the sender
-                met.run_id = run_id
+            if peer.run_id != run_id:  # once per run of the sender
+                peer.run_id = run_id
                 self._cluster.events.append(("too old for groups", sender))
             self._detector.lock_out(sender, self.now_ms)
             return False
-        met.promise = []
-        met.run_id = run_id
-        met.heard_ms = self.now_ms
+        peer.settings = []
+        peer.run_id = run_id
+        peer.heard_ms = self.now_ms
         self.releases.heard(sender, level)
         if not self._cluster.has_departed(sender):
             return True
@@ -389,17 +389,17 @@ class Gossip:
                 allowed.append([mine, desired])
         self._cluster.merge_all(allowed)
         self._check_address(sender, items)
-        self.tell(sender)
+        self.notify_departed(sender)
         return False
 
-    def _refuse_promise(self, sender: str, met: _Met, promise: list[Any]) -> None:
+    def _refuse_settings(self, sender: str, peer: _PeerRecord, settings: list[Any]) -> None:
         self.stats["gossip_promises_refused"] += 1
-        met.refused_ms = self.now_ms
-        if met.promise != promise:
-            met.promise = promise[:8]
+        peer.refused_ms = self.now_ms
+        if peer.settings != settings:
+            peer.settings = settings[:8]
             names = fixed_settings.NAMES
-            here = ", ".join(f"{k}={v}" for k, v in zip(names, self._promise, strict=True))
-            there = ", ".join(f"{k}={v!r}"[:40] for k, v in zip(names, promise, strict=False))
+            here = ", ".join(f"{k}={v}" for k, v in zip(names, self._settings, strict=True))
+            there = ", ".join(f"{k}={v!r}"[:40] for k, v in zip(names, settings, strict=False))
             self._cluster.events.append(
                 ("another ring: settings differ", sender, f"there {there}", f"here {here}")
             )
@@ -407,13 +407,13 @@ class Gossip:
     def refused_settings(self, now_ms: int) -> dict[str, dict[str, int]]:
         """Return the settings of each node that was recently rejected because of them."""
         return {
-            name: dict(zip(fixed_settings.NAMES, met.promise, strict=True))
-            for name, met in self._met.items()
-            if [type(value) for value in met.promise] == [int] * len(fixed_settings.NAMES)
-            and now_ms - met.refused_ms < REFUSED_MS
+            name: dict(zip(fixed_settings.NAMES, peer.settings, strict=True))
+            for name, peer in self._peer_records.items()
+            if [type(value) for value in peer.settings] == [int] * len(fixed_settings.NAMES)
+            and now_ms - peer.refused_ms < REFUSED_MS
         }
 
-    def _answer_promise(self, sender: str, items: Sequence[list[Any]]) -> None:
+    def _send_settings(self, sender: str, items: Sequence[list[Any]]) -> None:
         """Send this ring's settings to a node that introduced itself with different ones.
 
         A GOSSIP gets no such reply. Without this, a joining node with a different `w` would log
@@ -421,16 +421,18 @@ class Gossip:
         """
         for claimed in [_read("n", item) for key, item in items if key == "n/" + sender]:
             if claimed is not None:
-                place = f"@{claimed.host}:{claimed.peer_port}"
-                self._send(place, m.Gossip(self._promise, self._run_id, self._cluster.hash, LEVEL))
+                address = f"@{claimed.host}:{claimed.peer_port}"
+                self._send(
+                    address, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL)
+                )
 
-    def _meet(self, sender: str) -> _Met:
-        met = self._met.get(sender)
-        if met is None:
-            if len(self._met) >= NODES_MAX:
-                del self._met[next(iter(self._met))]
-            met = self._met[sender] = _Met()
-        return met
+    def _peer_record(self, sender: str) -> _PeerRecord:
+        peer = self._peer_records.get(sender)
+        if peer is None:
+            if len(self._peer_records) >= NODES_MAX:
+                del self._peer_records[next(iter(self._peer_records))]
+            peer = self._peer_records[sender] = _PeerRecord()
+        return peer
 
     def _check_address(self, sender: str, items: Sequence[list[Any]]) -> None:
         """Notify a node that restarted at a new address with a lower incarnation.
@@ -444,15 +446,15 @@ class Gossip:
             if held is None or claimed is None or claimed.incarnation > held.incarnation:
                 continue
             if (claimed.host, claimed.peer_port) != (held.host, held.peer_port):
-                place = f"@{claimed.host}:{claimed.peer_port}"
-                self._send_items(place, NEWS, [[key, held]], [])
+                address = f"@{claimed.host}:{claimed.peer_port}"
+                self._send_items(address, NEWS, [[key, held]], [])
                 return
 
-    def tell(self, sender: str) -> None:
+    def notify_departed(self, sender: str) -> None:
         """Notify a node that it is out of the ring: at first contact, then once per round."""
-        met = self._meet(sender)
-        if met.told_ms < 0 or self.now_ms - met.told_ms >= self._config.gossip_ms:
-            met.told_ms = self.now_ms
+        peer = self._peer_record(sender)
+        if peer.notified_ms < 0 or self.now_ms - peer.notified_ms >= self._config.gossip_ms:
+            peer.notified_ms = self.now_ms
             self.stats["gossip_gone_told"] += 1
             self.send_status(sender, sender)
             # Its state is ignored, but it needs ours to find the owners of the rows that it must
@@ -464,10 +466,10 @@ class Gossip:
         key = "w/" + name
         self._send_items(receiver, NEWS, [[key, self._cluster.item(key)]], [])
 
-    def stranger(self, sender: str) -> None:
+    def on_non_member(self, sender: str) -> None:
         """Handle a request from a node that is not a known member."""
         if self._cluster.has_departed(sender):
-            self.tell(sender)
+            self.notify_departed(sender)
         else:  # it may have joined without this node knowing yet
             self.hurry([sender])
 
@@ -476,15 +478,15 @@ class Gossip:
     def _send_items(
         self, receiver: str, step: int, items: list[list[Any]], buckets: list[list[int]]
     ) -> None:
-        met = self._met.get(receiver)
-        heard = met.run_id if met is not None else 0
+        peer = self._peer_records.get(receiver)
+        heard = peer.run_id if peer is not None else 0
         grouped = int(self._cluster.turn.grouped)
-        told = m.Items(self._promise, self._run_id, heard, step, items, buckets, LEVEL, grouped)
-        self._send(receiver, told)
+        message = m.Items(self._settings, self._run_id, heard, step, items, buckets, LEVEL, grouped)
+        self._send(receiver, message)
 
     def _send_hashes(self, receiver: str) -> None:
         hashes = self._cluster.buckets()
-        self._send(receiver, m.Buckets(self._promise, self._run_id, hashes, LEVEL))
+        self._send(receiver, m.Buckets(self._settings, self._run_id, hashes, LEVEL))
 
     def _send(self, receiver: str, message: Message) -> None:
         self.stats["gossip_messages"] += 1
@@ -493,7 +495,11 @@ class Gossip:
     def report(self) -> reports.Gossip:
         """Report which peers agree with this node and when they were last heard from."""
         stats = self.stats
-        met = [(name, self._met[name]) for name in sorted(self._known_peers()) if name in self._met]
+        peers = [
+            (name, self._peer_records[name])
+            for name in sorted(self._known_peers())
+            if name in self._peer_records
+        ]
         return {
             "node": self._cluster.name,
             "hash": f"{self._cluster.hash:016x}",
@@ -503,7 +509,7 @@ class Gossip:
             "items_refused": stats["ring_items_refused"],
             "peers": {
                 name: {"ago_ms": self.now_ms - m.heard_ms, "same": m.same}
-                for name, m in met
+                for name, m in peers
                 if m.heard_ms >= 0
             },
         }

@@ -74,7 +74,7 @@ class Rollback:
         self._met = (
             self._trust.has_new_actors and not self._trust.may_have_missed_gc
         ) or not self._others()
-        self._gossip.asking = not self._met
+        self._gossip.querying_all = not self._met
         # The rollback check waits until the check for a duplicate process has finished.
         self._held_back = self._duplicates.silent
         if self._held_back:
@@ -110,13 +110,13 @@ class Rollback:
     def _meet_others(self) -> None:
         """Start serving, now that enough peers have sent their state."""
         self._met = True
-        self._gossip.asking = False
+        self._gossip.querying_all = False
         self._count(self._next_epoch())
         self._begin_to_serve()
 
     def _is_heard(self) -> bool:
         """Return whether any peer would record a boot number increment. If not, it is useless."""
-        return self._met or bool(self._gossip.told)
+        return self._met or bool(self._gossip.replied)
 
     def _next_epoch(self) -> int:
         return ((self._item.number >> EPOCH_BITS) + 1) << EPOCH_BITS
@@ -139,10 +139,10 @@ class Rollback:
             self._beat_due_ms = now_ms + self._beat_ms
             self._count(self._next_epoch() if self._met else self._item.number + 1)
         if self._cluster.has_departed(self._cluster.name):
-            self._gossip.asking = False  # members tell a removed node only of its removal
+            self._gossip.querying_all = False  # members tell a removed node only of its removal
         if not self._met:
             others = self._others()
-            told = sum(name in self._gossip.told for name in others)
+            told = sum(name in self._gossip.replied for name in others)
             if told >= min(quorum(len(others)), VOUCHERS):
                 self._meet_others()
             elif not self._trust.confirmed and now_ms >= self._due_ms:
@@ -165,7 +165,7 @@ class Rollback:
         self._ballots.forget(now_ms)
         self._begin(max(self._item.number, claim.number) + 1)
         self._cluster.raise_incarnation(claim.incarnation)
-        self._gossip.introduce()
+        self._gossip.announce_address()
 
     def _meet(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""

@@ -30,7 +30,7 @@ bug = BugRegistry("membership")
 )
 def news_never_compared(patcher: Patcher) -> None:
     """Gossip pushes each change once and never compares state."""
-    patcher.set(Gossip, "_speak", lambda self, receiver: None)
+    patcher.set(Gossip, "_start_exchange", lambda self, receiver: None)
 
 
 @bug("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))

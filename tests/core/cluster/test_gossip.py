@@ -260,7 +260,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
     told = [name for name in some.nodes if some.cluster(name).is_member("n9")]
     assert len(told) >= 6
     words = [message for name in some.nodes for message in some.spoken(name)]
-    assert len(words) <= 8 * g.NEWS_PEERS, "each node forwards the update once"
+    assert len(words) <= 8 * g.PUSH_PEERS, "each node forwards the update once"
 
 
 def test_rounds_spread_updates_that_were_not_pushed():
@@ -287,12 +287,12 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
 def test_too_many_updates_are_left_to_rounds():
     some = Ring(partitions=1024, gossip_ms=500)
     some.sent.clear()
-    for partition in range(g.NEWS_MAX + 1):
+    for partition in range(g.PUSH_ITEMS_MAX + 1):
         owners = some.cluster("n1").table.owners(partition)
         some.cluster("n1").adopt(partition, ring.proposal(1, ring.STABLE, owners, ()))
     some.run(60)
     assert not [x for x in some.spoken("n1", kind=m.Items) if x.step == g.NEWS and x.items]
-    assert some.nodes["n1"].stats["gossip_news_left_to_rounds"] > g.NEWS_MAX
+    assert some.nodes["n1"].stats["gossip_news_left_to_rounds"] > g.PUSH_ITEMS_MAX
     some.run(3000)
     assert some.same()
 
