@@ -482,7 +482,7 @@ class Node:
             name: None for partition in range(self.config.partitions) for name in writers(partition)
         }
         absent = sum(name not in known for name in named)
-        self.detector.follow(peers, now_ms, absent)
+        self.detector.set_peers(peers, now_ms, absent)
         self.duplicates.follow()
         self.lineage.follow()
         self._peers_version = self.cluster.membership_version + self.table.changes  # both only grow
@@ -509,7 +509,7 @@ class Node:
 
     def on_send_failed(self, peer: str) -> None:
         """Record a failed send to `peer` as a missed response."""
-        self.detector.lost(peer)
+        self.detector.on_send_failed(peer)
         self.stats["frames_lost"] += 1
 
     def close(self) -> None:

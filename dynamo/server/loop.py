@@ -182,7 +182,7 @@ class Server:
             self._connect,
             self._stats,
             settings.config.suspicion_ms,
-            node.detector.mute_since_ms,
+            node.detector.unanswered_since_ms,
         )
         # Peers come before clients, because their messages complete requests in flight.
         zap = [] if self._guard is None else [self._guard.zap]

@@ -91,10 +91,10 @@ class Peers:
         connect: Callable[[Address], zmq.Socket[bytes]],
         stats: Counter[str],
         suspicion_ms: int,
-        mute_since_ms: Callable[[str], int],
+        unanswered_since_ms: Callable[[str], int],
     ) -> None:
         self._cluster = cluster
-        self._mute_since_ms = mute_since_ms
+        self._mute_since_ms = unanswered_since_ms
         self._connect = connect
         self._stats = stats
         self._suspicion_ms = suspicion_ms

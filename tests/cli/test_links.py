@@ -25,7 +25,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
+from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
@@ -52,14 +52,14 @@ class Probing:
             self.links.sent("n2", self.now, self.now)
             if ms is not None:
                 self.links.answered("n2", self.now, self.now + ms)
-        return self.links.told()["n2"]
+        return self.links.report()["n2"]
 
 
 def test_statistics_report_the_median_and_minimum_round_trip() -> None:
     probing = Probing()
     assert probing.probe(None) == [-1, -1, 0, 0, 0, -1], "an in-flight probe is not counted"
     assert probing.probe(7, 3, 90) == [7, 3, 4, 1, 0, 3]
-    assert probing.probe(*[2] * ANSWERS) == [2, 2, 14, 1, 0, 2], "old round trips have expired"
+    assert probing.probe(*[2] * SAMPLES) == [2, 2, 14, 1, 0, 2], "old round trips have expired"
     assert probing.probe(*[2] * PROBES) == [2, 2, PROBES, 0, 0, 2]
 
 
@@ -78,8 +78,8 @@ def test_an_outage_counts_once_and_is_seen_while_it_lasts() -> None:
 
 def test_a_lasting_latency_increase_is_not_packet_loss() -> None:
     probing = Probing()
-    probing.probe(*[3] * ANSWERS)
-    assert probing.probe(*[400] * ANSWERS) == [400, 3, 15, 1, 0, 400]
+    probing.probe(*[3] * SAMPLES)
+    assert probing.probe(*[400] * SAMPLES) == [400, 3, 15, 1, 0, 400]
 
 
 def test_unmatched_responses_and_rapid_probes_are_ignored() -> None:
@@ -89,7 +89,7 @@ def test_unmatched_responses_and_rapid_probes_are_ignored() -> None:
     probing.links.answered("n2", 77, probing.now + 900)
     probing.links.sent("n2", 78, probing.now + PACE_MS - 1)
     probing.links.answered("n2", 78, probing.now + PACE_MS + 50)
-    assert probing.links.told()["n2"] == [5, 5, 1, 0, 0, 5]
+    assert probing.links.report()["n2"] == [5, 5, 1, 0, 0, 5]
 
 
 def test_a_paused_node_discards_in_flight_probes() -> None:
@@ -103,7 +103,7 @@ def test_event_loop_lag_is_the_75th_percentile() -> None:
     links = Links()
     assert links.late_ms() == 0
     for late_ms in [0, 0, 0, 0, 0, 90, 110, 130]:
-        links.woke(late_ms)
+        links.record_lag(late_ms)
     assert links.late_ms() == 110
 
 
@@ -174,7 +174,7 @@ def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[i
     for _ in range(PROBES):
         at = rng.randrange(runs_ms + stands_ms)
         probing.probe(1 + max(0, at - runs_ms))
-    return probing.links.told()["n2"]
+    return probing.links.report()["n2"]
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 14])
@@ -198,7 +198,7 @@ def probed_in_step(phase_ms: int, probe_ms: int, runs_ms: int, stalls_ms: int) -
         links.sent("n2", sent_ms, sent_ms)
         at = sent_ms % (runs_ms + stalls_ms)
         links.answered("n2", sent_ms, sent_ms + (1 if at < runs_ms else runs_ms + stalls_ms - at))
-    return links.told()["n2"]
+    return links.report()["n2"]
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 14])

@@ -30,7 +30,9 @@ class StubNode:
         self.now_ms = 0
         self.cluster = cluster_state(settings.config, settings.me, settings.members)
         self.events, self.stats = self.cluster.events, self.cluster.stats
-        self.detector: Any = SimpleNamespace(locked_out=[], mute_since_ms=lambda name: self.mute_ms)
+        self.detector: Any = SimpleNamespace(
+            locked_out=[], unanswered_since_ms=lambda name: self.mute_ms
+        )
 
     def prepare(
         self, now_ms: int, inbox: list[tuple[Any, m.Message, int]], wall_ms: int

@@ -208,7 +208,7 @@ class Inspection:
             "directory_error": self._store.directory_error(),
             "peers": self._detector.states(),
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),
-            "links": self._detector.links.told(),
+            "links": self._detector.links.report(),
             "late_ms": self._detector.links.late_ms(),
             "hints": self._hints.counts(),
             "hint_bytes": self._hints.sizes(),

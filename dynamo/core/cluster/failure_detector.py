@@ -56,27 +56,27 @@ RELAYS_MAX = 256
 
 class _Peer:
     __slots__ = (
-        "ask_due_ms",
-        "asked_seq",
         "heard_ms",
-        "mute_ms",
+        "indirect_ack_ms",
+        "indirect_due_ms",
+        "indirect_seq",
         "ordinal",
         "probe_due_ms",
         "probed_ms",
         "sent_ms",
         "state",
-        "vouched_ms",
+        "unanswered_ms",
     )
 
     def __init__(self, now_ms: int) -> None:
         self.state = SUSPECT  # until heard for the first time
         self.heard_ms = now_ms
-        self.vouched_ms = now_ms  # when an indirect probe last succeeded
+        self.indirect_ack_ms = now_ms  # when an indirect probe last succeeded
         self.probed_ms = -1  # when the first unanswered probe was sent, or -1
         self.sent_ms = now_ms  # when the latest probe was sent
-        self.mute_ms = -1  # when the first probe without a direct response was sent, or -1
-        self.ask_due_ms = -1  # when indirect probes are due, or -1
-        self.asked_seq = -1  # sequence number of the latest indirect probes
+        self.unanswered_ms = -1  # when the first probe without a direct response was sent, or -1
+        self.indirect_due_ms = -1  # when indirect probes are due, or -1
+        self.indirect_seq = -1  # sequence number of the latest indirect probes
         self.probe_due_ms = now_ms
         self.ordinal = -1  # identifies the peer's current timer
 
@@ -112,16 +112,16 @@ class FailureDetector:
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
         self.peers_not_up = 0  # number of peers that are not UP; 0 allows a fast path
-        self.follow(peers, context.started_ms)
+        self.set_peers(peers, context.started_ms)
 
     # --- monitored peers ----------------------------------------------------------------------
 
-    def follow(self, peers: Iterable[str], now_ms: int, absent: int = 0) -> None:
+    def set_peers(self, peers: Iterable[str], now_ms: int, absent: int = 0) -> None:
         """Set the peers to monitor.
 
         A new peer starts as SUSPECT and is probed immediately. A dropped peer is DOWN, like any
-        unknown name. `absent` is the number of such names still in owner lists. They count as
-        doubts, so that callers check liveness before contacting an owner.
+        unknown name. `absent` is the number of such names still in owner lists. They count in
+        `peers_not_up`, so that callers check liveness before contacting an owner.
         """
         wanted = dict.fromkeys(peers)
         for name in [name for name in self._peers if name not in wanted]:
@@ -130,7 +130,7 @@ class FailureDetector:
         self.links.keep(wanted)
         self.came_up = [name for name in self.came_up if name in wanted]
         self.locked_out = [name for name in self.locked_out if name in wanted]
-        self.clocks.follow(wanted)
+        self.clocks.set_peers(wanted)
         new = [name for name in wanted if name not in self._peers and name != self._me]
         for i, name in enumerate(new):
             peer = self._peers[name] = _Peer(now_ms)
@@ -190,13 +190,13 @@ class FailureDetector:
         self.wall_ms = wall_ms
         return self.clocks.at(now_ms, wall_ms)
 
-    def mute_since_ms(self, name: str) -> int:
+    def unanswered_since_ms(self, name: str) -> int:
         """Return since when a peer has not responded to probes, or -1 if it responds.
 
         If its other messages still arrive, the link to it may be broken in one direction.
         """
         peer = self._peers.get(name)
-        return -1 if peer is None else peer.mute_ms
+        return -1 if peer is None else peer.unanswered_ms
 
     # --- incoming messages --------------------------------------------------------------------
 
@@ -225,7 +225,7 @@ class FailureDetector:
         peer = self._peers.get(name)
         if peer is None or name in self.locked_out:
             return
-        if 0 <= peer.mute_ms <= now_ms - self._timeout_ms(name):
+        if 0 <= peer.unanswered_ms <= now_ms - self._timeout_ms(name):
             self.locked_out.append(name)
             if peer.state is UP:
                 self.peers_not_up += 1
@@ -233,7 +233,7 @@ class FailureDetector:
                 peer.state = DOWN
                 self._events.append(("down", name))
 
-    def lost(self, name: str) -> None:
+    def on_send_failed(self, name: str) -> None:
         """Suspect a peer immediately, because a send to it failed."""
         peer = self._peers.get(name)
         if peer is not None and peer.state is UP:
@@ -248,7 +248,7 @@ class FailureDetector:
         """Handle a probe response, relaying it if the probe was indirect."""
         config = self._config
         if (peer := self._peers.get(sender)) is not None:
-            peer.mute_ms = -1
+            peer.unanswered_ms = -1
             if sender in self.locked_out:
                 self.locked_out.remove(sender)
                 self.heard(sender, self._turn.now_ms)
@@ -258,12 +258,12 @@ class FailureDetector:
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
             if 0 <= sent_at_ms - peer.sent_ms <= late_ms:
-                self.clocks.told(sender, message.wall_ms, sent_at_ms)
+                self.clocks.record(sender, message.wall_ms, sent_at_ms)
         relay = self._relays.get(message.seq)
         if relay is not None and relay[2] == sender:
-            asker, seq, target, due_ms = self._relays.pop(message.seq)
+            requester, seq, target, due_ms = self._relays.pop(message.seq)
             if sent_at_ms < due_ms:
-                self._outbox.append((asker, m.PongFor(seq, target)))
+                self._outbox.append((requester, m.PongFor(seq, target)))
 
     def on_ping_for(self, sender: str, message: m.PingFor, sent_at_ms: int) -> None:
         """Probe a node on behalf of a peer that could not reach it."""
@@ -285,8 +285,8 @@ class FailureDetector:
     def on_pong_for(self, sender: str, message: m.PongFor, sent_at_ms: int) -> None:
         """Handle a successful indirect probe: the peer is alive but not directly reachable."""
         peer = self._peers.get(message.target)
-        if peer is not None and peer.asked_seq == message.seq and peer.probed_ms >= 0:
-            peer.vouched_ms = max(peer.vouched_ms, sent_at_ms)
+        if peer is not None and peer.indirect_seq == message.seq and peer.probed_ms >= 0:
+            peer.indirect_ack_ms = max(peer.indirect_ack_ms, sent_at_ms)
             self.stats["peers_vouched_for"] += 1
 
     # --- probes and silence -------------------------------------------------------------------
@@ -296,36 +296,36 @@ class FailureDetector:
         if now_ms < self._due_ms:  # at most one probe away, so there was no pause
             self._ran_ms = now_ms
             return
-        self.links.woke(now_ms - max(self._due_ms, self._ran_ms))
+        self.links.record_lag(now_ms - max(self._due_ms, self._ran_ms))
         stalled_ms = now_ms - self._ran_ms - self._config.probe_ms
         self._ran_ms = now_ms
         if stalled_ms > 0:  # L2
             self.links.paused()
             for peer in self._peers.values():
                 peer.heard_ms += stalled_ms
-                peer.vouched_ms += stalled_ms
+                peer.indirect_ack_ms += stalled_ms
                 peer.probed_ms = -1
         timers = self._timers
         while timers and timers[0][0] <= now_ms:
             _, ordinal, name = heappop(timers)
-            found = self._peers.get(name)
-            if found is not None and found.ordinal == ordinal:
-                self._look(name, found, now_ms)
+            due_peer = self._peers.get(name)
+            if due_peer is not None and due_peer.ordinal == ordinal:
+                self._check_peer(name, due_peer, now_ms)
         self._due_ms = now_ms + self._config.probe_ms  # missing this time indicates a pause
         if timers:
             self._due_ms = min(self._due_ms, timers[0][0])
 
-    def _look(self, name: str, peer: _Peer, now_ms: int) -> None:
+    def _check_peer(self, name: str, peer: _Peer, now_ms: int) -> None:
         if 0 <= peer.probed_ms <= now_ms - self._timeout_ms(name) and peer.state is UP:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
             peer.state = DOWN
             if not self.muted:
                 self._events.append(("down", name))
-        if 0 <= peer.ask_due_ms <= now_ms:
-            peer.ask_due_ms = -1
+        if 0 <= peer.indirect_due_ms <= now_ms:
+            peer.indirect_due_ms = -1
             if peer.state is SUSPECT and peer.probed_ms >= 0:
-                self._ask_helpers(name, peer)
+                self._probe_indirectly(name, peer)
         if now_ms >= peer.probe_due_ms:
             self._probe(name, peer, now_ms)
         self._set_timer(name, peer, self._next_ms(name, peer))
@@ -339,11 +339,13 @@ class FailureDetector:
         """Return when a suspect becomes DOWN if it stays silent."""
         if peer.probed_ms < 0:
             return 1 << 62
-        patience_ms = self._config.suspicion_ms
+        suspicion_ms = self._config.suspicion_ms
         # Silence starts at most one probe interval before the first unanswered probe, because most
         # nodes of a large ring exchange no other messages.
         heard_ms = max(peer.heard_ms, peer.probed_ms - self._config.probe_ms)
-        due_ms = min(max(heard_ms, peer.vouched_ms) + patience_ms, heard_ms + 2 * patience_ms)
+        due_ms = min(
+            max(heard_ms, peer.indirect_ack_ms) + suspicion_ms, heard_ms + 2 * suspicion_ms
+        )
         return max(due_ms, peer.probed_ms + 2 * self._config.probe_timeout_ms)  # time for helpers
 
     def _next_ms(self, name: str, peer: _Peer) -> int:
@@ -352,8 +354,8 @@ class FailureDetector:
             due_ms = min(due_ms, self._down_ms(peer))
         if peer.state is UP and peer.probed_ms >= 0:
             due_ms = min(due_ms, peer.probed_ms + self._timeout_ms(name))
-        if peer.ask_due_ms >= 0:
-            due_ms = min(due_ms, peer.ask_due_ms)
+        if peer.indirect_due_ms >= 0:
+            due_ms = min(due_ms, peer.indirect_due_ms)
         return due_ms
 
     def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:
@@ -361,10 +363,10 @@ class FailureDetector:
         self._outbox.append((name, m.Ping(self._seq)))
         self.links.sent(name, self._seq, now_ms)
         peer.sent_ms = now_ms
-        if peer.mute_ms < 0:
-            peer.mute_ms = now_ms
-        if peer.ask_due_ms < 0:
-            peer.ask_due_ms = now_ms + self._timeout_ms(name)
+        if peer.unanswered_ms < 0:
+            peer.unanswered_ms = now_ms
+        if peer.indirect_due_ms < 0:
+            peer.indirect_due_ms = now_ms + self._timeout_ms(name)
         if peer.probed_ms < 0:
             peer.probed_ms = now_ms
         wait_ms = self._config.probe_ms
@@ -380,11 +382,11 @@ class FailureDetector:
         self._slot_ms = max(wanted_ms, self._slot_ms + self._pace_ms)
         return self._slot_ms
 
-    def _ask_helpers(self, name: str, peer: _Peer) -> None:
-        peer.asked_seq = self._seq
+    def _probe_indirectly(self, name: str, peer: _Peer) -> None:
+        peer.indirect_seq = self._seq
         up = [other for other, it in self._peers.items() if it.state is UP]
         for helper in self._rng.sample(up, min(len(up), self._config.probe_helpers)):
-            self._outbox.append((helper, m.PingFor(peer.asked_seq, name)))
+            self._outbox.append((helper, m.PingFor(peer.indirect_seq, name)))
 
     def _suspect(self, name: str, peer: _Peer) -> None:
         peer.state = SUSPECT

@@ -5,7 +5,7 @@ such as a machine that stalls repeatedly or a slow or lossy network. They are re
 operators (see `admin/health/link_checks`) and do not affect routing. Timeouts are extended by a
 distant peer's lowest recent round trip; a median would also extend them for an overloaded peer.
 
-    round trip   the median and minimum of the last `ANSWERS` responses, and the all-time minimum. A
+    round trip   the median and minimum of the last `SAMPLES` responses, and the all-time minimum. A
                  busy or throttled node is sometimes fast and a slow link never is. A link that has
                  always been slow indicates distance.
     lost         how many of the last `PROBES` probes had no response before the next was sent, or
@@ -22,27 +22,27 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container
 
-ANSWERS = 10
+SAMPLES = 10
 PROBES = 30
 RESENT_MS = 200
 PACE_MS = 500
-WAKES = 30
+LAG_SAMPLES = 30
 DISTANT_MS = 20  # the configured timeouts already allow for shorter round trips
 
 _MASK = (1 << PROBES) - 1
 
 
 class _Link:
-    __slots__ = ("answers", "best_ms", "lost", "probes", "row", "sent_ms", "seq")
+    __slots__ = ("best_ms", "lost", "probes", "round_trips", "sent_ms", "seq", "unanswered")
 
     def __init__(self) -> None:
         self.seq = -1  # sequence number of the probe in flight, or -1
         self.sent_ms = 0
-        self.answers: deque[int] = deque(maxlen=ANSWERS)  # round trips, in ms
+        self.round_trips: deque[int] = deque(maxlen=SAMPLES)  # round trips, in ms
         self.best_ms = -1
         self.probes = 0
         self.lost = 0  # one bit per probe, the latest is the lowest
-        self.row = 0  # consecutive unanswered probes
+        self.unanswered = 0  # consecutive unanswered probes
 
     def note(self, lost: bool) -> None:
         if lost and self.lost & 1:
@@ -56,7 +56,7 @@ class Links:
 
     def __init__(self) -> None:
         self._links: dict[str, _Link] = {}
-        self._wakes: deque[int] = deque(maxlen=WAKES)
+        self._lags: deque[int] = deque(maxlen=LAG_SAMPLES)
         self.distant: dict[str, int] = {}  # peer -> lowest recent round trip, from DISTANT_MS
 
     def keep(self, names: Container[str]) -> None:
@@ -72,7 +72,7 @@ class Links:
         elif now_ms - link.sent_ms < PACE_MS:
             return
         if link.seq >= 0:
-            link.row += 1
+            link.unanswered += 1
             link.note(lost=True)
         link.seq, link.sent_ms = seq, now_ms
 
@@ -81,45 +81,45 @@ class Links:
         link = self._links.get(name)
         if link is None or link.seq != seq:
             return
-        link.seq, link.row = -1, 0
+        link.seq, link.unanswered = -1, 0
         took_ms = max(0, now_ms - link.sent_ms)
-        link.note(lost=bool(link.answers) and took_ms >= median(link.answers) + RESENT_MS)
-        link.answers.append(took_ms)
+        link.note(lost=bool(link.round_trips) and took_ms >= median(link.round_trips) + RESENT_MS)
+        link.round_trips.append(took_ms)
         link.best_ms = took_ms if link.best_ms < 0 else min(link.best_ms, took_ms)
-        if (lowest_ms := min(link.answers)) >= DISTANT_MS:
+        if (lowest_ms := min(link.round_trips)) >= DISTANT_MS:
             self.distant[name] = lowest_ms
         else:
             self.distant.pop(name, None)
 
-    def woke(self, late_ms: int) -> None:
+    def record_lag(self, late_ms: int) -> None:
         """Record that a timer fired `late_ms` late."""
-        self._wakes.append(late_ms)
+        self._lags.append(late_ms)
 
     def paused(self) -> None:
         """Discard in-flight probes after this node was paused."""
         for link in self._links.values():
             link.seq = -1
 
-    def told(self) -> dict[str, list[int]]:
+    def report(self) -> dict[str, list[int]]:
         """Return for each peer: the median round trip in ms, the all-time minimum (-1 before the
         first response), the numbers of sampled, lost and currently unanswered probes, and the
         recent minimum.
         """
         return {
             name: [
-                median(link.answers),
+                median(link.round_trips),
                 link.best_ms,
                 link.probes,
                 link.lost.bit_count(),
-                link.row,
-                min(link.answers, default=-1),
+                link.unanswered,
+                min(link.round_trips, default=-1),
             ]
             for name, link in self._links.items()
         }
 
     def late_ms(self) -> int:
         """Return the 75th percentile of lag, since a throttled node can often be on time."""
-        return sorted(self._wakes)[3 * len(self._wakes) // 4] if self._wakes else 0
+        return sorted(self._lags)[3 * len(self._lags) // 4] if self._lags else 0
 
 
 def median(of: deque[int]) -> int:

@@ -39,20 +39,20 @@ class RingTime:
     def __contains__(self, peer: str) -> bool:
         return peer in self._offsets
 
-    def follow(self, peers: Collection[str]) -> None:
+    def set_peers(self, peers: Collection[str]) -> None:
         """Use only the clocks of these peers."""
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
-        self._decide()
+        self._update_bounds()
 
-    def told(self, peer: str, wall_ms: int, sent_at_ms: int) -> None:
+    def record(self, peer: str, wall_ms: int, sent_at_ms: int) -> None:
         """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`."""
         if wall_ms < SET_MS:
             self._offsets.pop(peer, None)
         else:
             self._offsets[peer] = wall_ms - sent_at_ms
-        self._decide()
+        self._update_bounds()
 
-    def _decide(self) -> None:
+    def _update_bounds(self) -> None:
         offsets = sorted(self._offsets.values())
         middle = len(offsets) // 2
         self._high_ms = offsets[middle] if offsets else _FAR_MS

@@ -25,7 +25,7 @@ class Handoff(Checker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         config = world.config
-        measured_ms = (links.ANSWERS + 2) * max(config.probe_ms, links.PACE_MS)
+        measured_ms = (links.SAMPLES + 2) * max(config.probe_ms, links.PACE_MS)
         self._settle_ms = measured_ms + config.background_timeout_ms
         self._timeouts: dict[str, int] = {}  # by node, as of its first check
         self._slowed_ms = 0

@@ -209,7 +209,7 @@ def _suspected(real: Real, roll: Roll) -> Real:
     def heard(self: FailureDetector, name: str, now_ms: int) -> None:
         real(self, name, now_ms)
         if self.state(name) is UP and roll():
-            self.lost(name)
+            self.on_send_failed(name)
 
     return heard
 

@@ -72,23 +72,25 @@ def test_paused_node_does_not_mark_its_peers_down():
 def test_peer_that_sends_but_ignores_probes_is_reported_mute():
     watch = Watch()
     watch.run(50, heard=True)
-    assert watch.detector.mute_since_ms("n2") == 1, "since the first probe"
+    assert watch.detector.unanswered_since_ms("n2") == 1, "since the first probe"
     assert watch.run(500, heard=True) == UP
-    assert watch.detector.mute_since_ms("n2") == 1
+    assert watch.detector.unanswered_since_ms("n2") == 1
     watch.detector.on_pong("n2", m.Pong(5, 0), watch.now)
-    assert watch.detector.mute_since_ms("n2") == watch.detector.mute_since_ms("n9") == -1
+    assert (
+        watch.detector.unanswered_since_ms("n2") == watch.detector.unanswered_since_ms("n9") == -1
+    )
 
 
 def test_send_failure_makes_a_peer_suspect_immediately():
     watch = Watch()
     watch.run(5, heard=True)
-    watch.detector.lost("n2")
+    watch.detector.on_send_failed("n2")
     assert watch.detector.state("n2") == SUSPECT
     watch.outbox.clear()
     assert watch.detector.next_due_ms() <= watch.now
     watch.run(1)
     assert [type(message) for _, message in watch.outbox] == [m.Ping], "it is probed immediately"
-    watch.detector.lost("stranger")
+    watch.detector.on_send_failed("stranger")
     assert watch.detector.state("stranger") == DOWN
     assert watch.detector.state("n1") == UP, "the local node is always up"
 
@@ -224,7 +226,7 @@ def test_unreachable_peer_is_down_after_one_suspicion_timeout():
 def test_each_unanswered_probe_asks_a_few_helpers_once():
     watch = Watch()
     detector = watch.detector
-    detector.follow([f"n{i}" for i in range(2, 9)], 0)
+    detector.set_peers([f"n{i}" for i in range(2, 9)], 0)
     watch.run(1)
     for name in ("n3", "n4", "n5", "n6", "n7"):
         detector.heard(name, 1)
@@ -241,7 +243,7 @@ def test_each_unanswered_probe_asks_a_few_helpers_once():
 
 def test_late_indirect_response_to_an_earlier_probe_is_ignored():
     watch = Watch()
-    watch.detector.follow(["n2", "n3"], 0)
+    watch.detector.set_peers(["n2", "n3"], 0)
     watch.detector.heard("n3", 0)
     watch.run(50)
     watch.detector.heard("n3", watch.now)
@@ -290,7 +292,7 @@ def test_indirect_probes_prevent_most_false_positives_under_message_loss(seed, m
         return net.downs() - before
 
     with_helpers = false_verdicts()
-    monkeypatch.setattr(FailureDetector, "_ask_helpers", lambda self, name, peer: None)
+    monkeypatch.setattr(FailureDetector, "_probe_indirectly", lambda self, name, peer: None)
     without = false_verdicts()
     assert without >= 20
     assert with_helpers * 4 <= without, (with_helpers, without)
@@ -304,7 +306,7 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     detector = watch.detector
     watch.run(50, heard=True)
     assert detector.peers_not_up == 0
-    detector.follow(["n1", "n3"], watch.now)
+    detector.set_peers(["n1", "n3"], watch.now)
     assert detector.states() == {"n3": SUSPECT}
     assert (detector.state("n2"), detector.usable("n2")) == (DOWN, False), (
         "the departed peer is forgotten"
@@ -319,7 +321,7 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     detector.heard("n2", watch.now)
     assert detector.state("n2") == DOWN, "messages from a departed peer are ignored"
     assert detector.peers_not_up == 0
-    detector.follow(["n2", "n3"], watch.now)
+    detector.set_peers(["n2", "n3"], watch.now)
     assert detector.states() == {"n3": UP, "n2": SUSPECT}, "a returning peer starts as suspect"
     watch.outbox.clear()
     watch.run(1000)

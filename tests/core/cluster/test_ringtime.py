@@ -22,7 +22,7 @@ def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
         clocks = RingTime()
         for other, its_ms in enumerate(ahead_ms):
             if other != me:
-                clocks.told(f"n{other}", NOW_MS + its_ms, mono_ms)
+                clocks.record(f"n{other}", NOW_MS + its_ms, mono_ms)
         wall_ms = NOW_MS + own_ms + 700
         now_ms = mono_ms + 700
         found.append((clocks.at(now_ms, wall_ms) - NOW_MS - 700, clocks.ahead_ms(now_ms, wall_ms)))
@@ -67,12 +67,12 @@ def test_local_clock_jump_does_not_move_ring_time_while_peers_are_known():
     assert clocks.at(10, NOW_MS + HOUR_MS) == NOW_MS + HOUR_MS, "without peers, use the local clock"
     assert clocks.ahead_ms(10, NOW_MS) is None
     for peer in ("n2", "n3"):
-        clocks.told(peer, NOW_MS, 10)
+        clocks.record(peer, NOW_MS, 10)
     for jump_ms in (0, HOUR_MS, -HOUR_MS, 0):
         assert clocks.at(1_010, NOW_MS + 1_000 + jump_ms) == NOW_MS + 1_000
-    clocks.follow({"n3"})
+    clocks.set_peers({"n3"})
     assert clocks.at(2_010, NOW_MS + 2_000 + HOUR_MS) == NOW_MS + 2_000
-    clocks.follow(set())
+    clocks.set_peers(set())
     assert clocks.at(2_010, NOW_MS + 2_000 + HOUR_MS) == NOW_MS + 2_000 + HOUR_MS
 
 

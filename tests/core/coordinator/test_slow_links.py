@@ -10,7 +10,7 @@ import pytest
 
 from dynamo import Client
 from dynamo.core.base.frames import DelayEstimator
-from dynamo.core.cluster.links import ANSWERS, PACE_MS, Links
+from dynamo.core.cluster.links import PACE_MS, SAMPLES, Links
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.testing import Ring
 
@@ -117,6 +117,6 @@ def test_only_the_lowest_recent_round_trip_extends_timeouts():
             links.answered("n2", now_ms, now_ms + took_ms)
         return links.distant
 
-    assert probe(2, *[400] * (ANSWERS - 1)) == {}, "a busy node is sometimes fast"
+    assert probe(2, *[400] * (SAMPLES - 1)) == {}, "a busy node is sometimes fast"
     assert probe(160) == {"n2": 160}
     assert probe(2) == {}
