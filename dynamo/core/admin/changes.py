@@ -47,16 +47,16 @@ from dynamo.core.cluster.goals import (
     REBALANCE,
     REPLAN,
     Decision,
+    concurrent_tasks,
     decide,
-    met,
     next_number,
-    over_entries,
+    reconcile,
     restore,
-    siblings,
     signature,
-    standings,
-    taken_over,
+    supersede_entries,
+    superseded_tasks,
     task_id,
+    task_progress,
 )
 from dynamo.core.cluster.items import (
     ABORTED,
@@ -207,7 +207,7 @@ class Changes:
         """Build the refusal for an empty plan, pointing to any running task."""
         why = f" ({stale[0]})" if stale else ""
         running = [
-            n for n, standing in standings(self._cluster).items() if standing.state == "running"
+            n for n, progress in task_progress(self._cluster).items() if progress.state == "running"
         ]
         if running and not stale:
             name = task_id(running[-1])
@@ -260,7 +260,7 @@ class Changes:
         """Record a decision atomically and return its task number."""
         cluster = self._cluster
         number = next_number(cluster, decision)
-        over = sorted({*over, *taken_over(cluster, decision.goals)})
+        over = sorted({*over, *superseded_tasks(cluster, decision.goals)})
         out = DesiredStatus(0, OUT, 1, 0)
         held = {
             name: cluster.desired_statuses.get(name, out)
@@ -270,7 +270,7 @@ class Changes:
             cluster.change(f"w/{name}", desired)
         for partition, owners in decision.goals.items():
             cluster.change(f"g/{partition}", Goal(number, tie_of(owners, ()), owners))
-        entries = [*entries, *over_entries(over)]
+        entries = [*entries, *supersede_entries(over)]
         entries.append(signature(decision.members, self._config.n))
         before = tuple((name, desired.status, desired.weight) for name, desired in held.items())
         started_ms = min(max(0, self._turn.wall_ms), COUNTER_MAX)
@@ -294,7 +294,7 @@ class Changes:
     def _abort(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
         name = task_id(number)
-        state = standings(self._cluster)[number].state
+        state = task_progress(self._cluster)[number].state
         if state in ("aborted", "done"):
             advice = f"dynamo tasks {name} --resume" if state == "aborted" else ""
             raise Refusal(
@@ -430,11 +430,13 @@ class Changes:
 
     def mend(self) -> bool:
         """Replan if concurrent changes conflict, and return whether they did."""
-        decision = met(self._cluster, self._config)
+        decision = reconcile(self._cluster, self._config)
         if decision is None:
             return False
-        crossed = siblings(self._cluster)
-        open_ = [n for n, standing in standings(self._cluster).items() if standing.heir == 0]
+        crossed = concurrent_tasks(self._cluster)
+        open_ = [
+            n for n, progress in task_progress(self._cluster).items() if progress.superseded_by == 0
+        ]
         over = [n for n in crossed if n in open_ and self._cluster.tasks[n].state != ABORTED]
         self._carry_out(decision, [(REPLAN, "changes that did not know of each other met")], over)
         self._stats["ring_replans"] += 1

@@ -20,7 +20,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
-from dynamo.core.cluster.goals import Decision, standings, task_id
+from dynamo.core.cluster.goals import Decision, task_id, task_progress
 from dynamo.core.cluster.items import FORCED, LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
@@ -224,11 +224,11 @@ class Preview:
                     f"{name} is {self._state(name)}: {_counted(count)} assigned to it will have to "
                     "wait"
                 )
-        for number, standing in standings(self._cluster).items():
-            if standing.state == "running" and standing.open and self._decision.goals:
+        for number, progress in task_progress(self._cluster).items():
+            if progress.state == "running" and progress.unfinished and self._decision.goals:
                 found.append(
-                    f"{task_id(number)} still has {_counted(len(standing.open))} to move, which "
-                    "will be replanned"
+                    f"{task_id(number)} still has {_counted(len(progress.unfinished))} to move, "
+                    "which will be replanned"
                 )
         if self._decision.moves and not self._sample.partitions:
             found.append("this node has no partitions yet, so it cannot estimate the data to move")

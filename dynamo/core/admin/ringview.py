@@ -14,7 +14,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import goals
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
-from dynamo.core.cluster.goals import Standing, standings, task_id
+from dynamo.core.cluster.goals import TaskProgress, task_id, task_progress
 from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.membership_ops import PeerState, op_of, staged_ops
 from dynamo.core.safety.paxos import movers
@@ -40,7 +40,7 @@ class RingView:
     def members(self) -> reports.Members:
         """Return every known node and the staged changes."""
         cluster = self._cluster
-        owners = goals.present(cluster)
+        owners = goals.current_owners(cluster)
         replicas = Counter(name for names in owners for name in names)
         primary = Counter(names[0] for names in owners if names)
         names = dict.fromkeys(sorted((*cluster.records, *cluster.desired_statuses, *replicas)))
@@ -91,48 +91,48 @@ class RingView:
     def tasks(self) -> reports.Tasks:
         """Return recently committed changes, newest first."""
         found = [
-            self._task(number, self._cluster.tasks[number], standing)
-            for number, standing in standings(self._cluster).items()
+            self._task(number, self._cluster.tasks[number], progress)
+            for number, progress in task_progress(self._cluster).items()
         ]
         return {"node": self._cluster.name, "tasks": found[::-1]}
 
-    def _task(self, number: int, task: Task, standing: Standing) -> reports.Task:
-        here = self._waiting_here(standing)
+    def _task(self, number: int, task: Task, progress: TaskProgress) -> reports.Task:
+        here = self._waiting_here(progress)
         return {
             "task": task_id(number),
-            "state": standing.state,
+            "state": progress.state,
             "started_wall_ms": task.started_wall_ms,
             "changes": [text for text in map(_sentence, task.entries) if text],
-            "arcs": len(standing.partition_ids),
-            "arcs_done": len(standing.partition_ids) - len(standing.open),
-            "waiting": self._waiting(number, standing) + here,
+            "arcs": len(progress.partition_ids),
+            "arcs_done": len(progress.partition_ids) - len(progress.unfinished),
+            "waiting": self._waiting(number, progress) + here,
             "waiting_here": here,
         }
 
-    def _waiting_here(self, standing: Standing) -> list[str]:
+    def _waiting_here(self, progress: TaskProgress) -> list[str]:
         """Return the task's blockers that only this node knows about.
 
         A replica that lost its disk does not count until it has synced with the others. If one of
         those is permanently down, the partitions stall until an operator forces its removal.
         """
-        if standing.state != "running":
+        if progress.state != "running":
             return []
         return [
             f"{self._cluster.name} must first sync {_counted(count)} with {name}, which is down; "
             f"to abandon that node's replicas: dynamo cluster remove {name} --force"
-            for name, count in self._missed(standing.open).items()
+            for name, count in self._missed(progress.unfinished).items()
         ]
 
-    def _waiting(self, number: int, standing: Standing) -> list[str]:
+    def _waiting(self, number: int, progress: TaskProgress) -> list[str]:
         """Return the reasons why a task is blocked."""
-        if standing.state == "superseded":
-            return [f"its transfers continue under {task_id(standing.heir)}"]
-        if standing.state != "running":
+        if progress.state == "superseded":
+            return [f"its transfers continue under {task_id(progress.superseded_by)}"]
+        if progress.state != "running":
             return []
         silent: Counter[str] = Counter()
         few = 0
         gone: list[str] = []
-        for partition in standing.open:
+        for partition in progress.unfinished:
             current, goal = (
                 self._cluster.table.ownerships[partition].current,
                 self._cluster.goals[partition].owners,
@@ -156,8 +156,8 @@ class RingView:
                     f"; to abandon the missing replicas: dynamo cluster remove {min(gone)} --force"
                 )
             found.append(text)
-        if not standing.open:
-            found += map(self._leaving, goals.leavers(self._cluster, number))
+        if not progress.unfinished:
+            found += map(self._leaving, goals.leaving_nodes(self._cluster, number))
         return found
 
     def _leaving(self, name: str) -> str:

@@ -3,11 +3,11 @@
 The only input is the cluster state, so nodes with the same items reach the same decision (K1). Two
 ownership tables are used:
 
-    present   the replicas that currently serve reads. Changes are planned from this table and not
+    current   the replicas that currently serve reads. Changes are planned from this table and not
               from the goals of a running change, which avoids moving data twice. (Measured: two
               overlapping joins then cost as much as one double join, instead of up to 50% more.)
-    wanted    each partition's goal, or its owners if it has none. Balance is judged on this table,
-              because `present` is normally unbalanced during rebalancing.
+    target    each partition's goal, or its owners if it has none. Balance is judged on this table,
+              because the current one is normally unbalanced during rebalancing.
 
 A replacement substitutes the new node's name for the old one before planning, so only the old
 node's replicas move if zone and weight match.
@@ -19,7 +19,7 @@ partition that decide in the same round therefore never write different goals un
 
 Invariants
   K1  The same items and feature levels lead to the same decision.
-  K2  Decisions are never recomputed: nothing changes while the wanted table fits the members. A new
+  K2  Decisions are never recomputed: nothing changes while the target table fits the members. A new
       decision fits, so deciding twice changes nothing (P4).
 """
 
@@ -43,8 +43,8 @@ from dynamo.core.cluster.ring import BALLOT_BITS
 _encode = msgspec.msgpack.Encoder().encode
 
 # Entries of `Task.entries` that are not operator commands:
-FOR = "for"  # digests of the members, and of their zones and N, that the plan was made for
-OVER = "over"  # tasks whose unfinished partitions this one takes over
+PLANNED_FOR = "for"  # digests of the members, and of their zones and N, that the plan was made for
+SUPERSEDES = "over"  # tasks whose unfinished partitions this one takes over
 ABORT = "abort"  # the task that is undone
 REPLAN = "replan"  # why this task was planned automatically
 REBALANCE = "rebalance"  # the operator requested only a rebalance
@@ -56,7 +56,7 @@ class Decision(NamedTuple):
     id: str  # hash of all operator decisions, in this change and before it
     desired_statuses: dict[str, DesiredStatus]  # only the changed ones
     members: dict[str, tuple[str, int]]  # the remaining members: name -> (zone, weight)
-    before: list[Owners]  # present owners
+    before: list[Owners]  # current owners
     owners: list[Owners]  # target owners
     goals: dict[int, Owners]  # only for partitions whose goal changes
 
@@ -78,12 +78,12 @@ def _matches(owners: Owners, goal: Owners) -> bool:
     return owners[:1] == goal[:1] and {*owners} == {*goal}
 
 
-def present(cluster: ClusterState) -> list[Owners]:
+def current_owners(cluster: ClusterState) -> list[Owners]:
     """Return the replicas that currently serve reads, for each partition."""
     return [ownership.readers for ownership in cluster.table.ownerships]
 
 
-def wanted(cluster: ClusterState) -> list[Owners]:
+def target_owners(cluster: ClusterState) -> list[Owners]:
     """Return each partition's owners after all committed changes finish."""
     pairs = zip(cluster.goals, cluster.table.ownerships, strict=True)
     return [goal.owners if goal.ver else ownership.readers for goal, ownership in pairs]
@@ -122,7 +122,7 @@ def _decide(
     members = members_with(cluster, changed)
     if not members:
         raise Refusal("cannot remove the last member of the ring")
-    now, old = present(cluster), wanted(cluster)
+    now, old = current_owners(cluster), target_owners(cluster)
     if not changed and planner.plan(old, members, config.n) == old:
         owners = old
     else:
@@ -175,20 +175,20 @@ def task_id(number: int) -> str:
 def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str, str]:
     """Return a task entry that identifies the membership for which it was planned."""
     weights = [[name, weight] for name, (_, weight) in sorted(members.items())]
-    return FOR, _digest(weights), _digest([n, sorted(members.items())])
+    return PLANNED_FOR, _digest(weights), _digest([n, sorted(members.items())])
 
 
 # --- concurrent changes -------------------------------------------------------------------------
 
 
 def fits(cluster: ClusterState, config: Config) -> bool:
-    """Return whether the planner would leave the wanted table unchanged."""
+    """Return whether the planner would leave the target table unchanged."""
     members = cluster.target_members()
-    old = wanted(cluster)
+    old = target_owners(cluster)
     return bool(members) and planner.plan(old, members, config.n) == old
 
 
-def met(cluster: ClusterState, config: Config) -> Decision | None:
+def reconcile(cluster: ClusterState, config: Config) -> Decision | None:
     """Reconcile concurrently committed changes. Return None if nothing needs to be done.
 
     Each side wrote goals for the members that it knew. The later goal wins per partition, so the
@@ -202,13 +202,13 @@ def met(cluster: ClusterState, config: Config) -> Decision | None:
         return None
     _, weights, shape = signature(members, config.n)
     newest = cluster.tasks[max(cluster.tasks)]
-    planned = next((entry[1:] for entry in newest.entries if entry[0] == FOR), ())
+    planned = next((entry[1:] for entry in newest.entries if entry[0] == PLANNED_FOR), ())
     if planned and planned[0] == weights and planned[1:] != (shape,):
         return None
     return restore(cluster, config, {})
 
 
-def siblings(cluster: ClusterState) -> list[int]:
+def concurrent_tasks(cluster: ClusterState) -> list[int]:
     """Return the tasks that were committed concurrently, in the same round."""
     rounds = [number >> BALLOT_BITS for number in cluster.tasks]
     return [n for n in sorted(cluster.tasks) if rounds.count(n >> BALLOT_BITS) > 1]
@@ -217,43 +217,43 @@ def siblings(cluster: ClusterState) -> list[int]:
 # --- task progress ------------------------------------------------------------------------------
 
 
-class Standing(NamedTuple):
+class TaskProgress(NamedTuple):
     """A task's progress: its partitions, the unfinished ones, and its state."""
 
     partition_ids: list[int]
-    open: list[int]
+    unfinished: list[int]
     state: str  # running, done, aborted, superseded
-    heir: int  # the task that superseded this one, or 0
+    superseded_by: int  # the task that superseded this one, or 0
 
 
-def standings(cluster: ClusterState) -> dict[int, Standing]:
+def task_progress(cluster: ClusterState) -> dict[int, TaskProgress]:
     """Return the progress of every retained task, oldest first."""
     partition_ids: dict[int, list[int]] = {number: [] for number in sorted(cluster.tasks)}
     for partition, goal in enumerate(cluster.goals):
         if goal.ver in partition_ids:
             partition_ids[goal.ver].append(partition)
-    heirs = _heirs(cluster)
-    found: dict[int, Standing] = {}
+    successors = _successors(cluster)
+    progress: dict[int, TaskProgress] = {}
     for number, mine in partition_ids.items():
-        left = [partition for partition in mine if not arrived(cluster, partition)]
-        heir = heirs.get(number, 0)
+        left = [partition for partition in mine if not is_at_goal(cluster, partition)]
+        successor = successors.get(number, 0)
         if cluster.tasks[number].state == ABORTED:
             state = "aborted"
-        elif left or (not heir and leavers(cluster, number)):
+        elif left or (not successor and leaving_nodes(cluster, number)):
             state = "running"
         else:
-            state = "superseded" if heir else "done"
-        found[number] = Standing(mine, left, state, heir)
-    return found
+            state = "superseded" if successor else "done"
+        progress[number] = TaskProgress(mine, left, state, successor)
+    return progress
 
 
-def arrived(cluster: ClusterState, partition: int) -> bool:
+def is_at_goal(cluster: ClusterState, partition: int) -> bool:
     """Return whether a partition is stable on its target owners."""
     ownership, goal = cluster.table.ownerships[partition], cluster.goals[partition]
     return not ownership.next and (not goal.ver or _matches(ownership.current, goal.owners))
 
 
-def leavers(cluster: ClusterState, number: int) -> list[str]:
+def leaving_nodes(cluster: ClusterState, number: int) -> list[str]:
     """Return the nodes that a task asked to leave and that have not left yet."""
     nodes = [
         entry[1] for entry in cluster.tasks[number].entries if entry[0] in ("leave", "replace")
@@ -261,28 +261,28 @@ def leavers(cluster: ClusterState, number: int) -> list[str]:
     return [name for name in nodes if cluster.status(name) == LEAVING]
 
 
-def _heirs(cluster: ClusterState) -> dict[int, int]:
+def _successors(cluster: ClusterState) -> dict[int, int]:
     by_id = {task_id(number): number for number in cluster.tasks}
-    heirs: dict[int, int] = {}
+    successors: dict[int, int] = {}
     for number in sorted(cluster.tasks):
         for entry in cluster.tasks[number].entries:
-            if entry[0] == OVER:
-                heirs.update({by_id[old]: number for old in entry[1:] if old in by_id})
-    return heirs
+            if entry[0] == SUPERSEDES:
+                successors.update({by_id[old]: number for old in entry[1:] if old in by_id})
+    return successors
 
 
-def over_entries(numbers: Iterable[int]) -> list[tuple[str, ...]]:
+def supersede_entries(numbers: Iterable[int]) -> list[tuple[str, ...]]:
     """Return the task entries that name the tasks it supersedes."""
     ids = [task_id(number) for number in numbers]
-    return [(OVER, *ids[at : at + 6]) for at in range(0, len(ids), 6)]
+    return [(SUPERSEDES, *ids[at : at + 6]) for at in range(0, len(ids), 6)]
 
 
-def taken_over(cluster: ClusterState, goals: Mapping[int, Owners]) -> list[int]:
+def superseded_tasks(cluster: ClusterState, goals: Mapping[int, Owners]) -> list[int]:
     """Return the running tasks whose remaining work these goals supersede."""
     return [
         number
-        for number, standing in standings(cluster).items()
-        if standing.open
-        and standing.state == "running"
-        and all(partition in goals for partition in standing.open)
+        for number, progress in task_progress(cluster).items()
+        if progress.unfinished
+        and progress.state == "running"
+        and all(partition in goals for partition in progress.unfinished)
     ]

@@ -31,7 +31,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
-from dynamo.core.cluster.goals import arrived
+from dynamo.core.cluster.goals import is_at_goal
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, Table
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
 from dynamo.core.safety import paxos as rules
@@ -132,7 +132,7 @@ class Moves:
 
     def _watch(self, partition: int) -> None:
         ownership = self._table.ownerships[partition]
-        if arrived(self._cluster, partition) or self._me not in self._table.writers(partition):
+        if is_at_goal(self._cluster, partition) or self._me not in self._table.writers(partition):
             self._watched.pop(partition, None)
         elif self._watched.get(partition, ((),))[0] != ownership:
             self._watched[partition] = (ownership, self.now_ms)

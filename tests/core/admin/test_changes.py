@@ -217,10 +217,10 @@ def test_replacement_takes_over_exactly_the_replaced_nodes_partitions() -> None:
     hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
-    before = goals.present(cluster)
+    before = goals.current_owners(cluster)
     stage(hand, "n1", "replace", "n2", by="n6")
     commit(hand, "n1")
-    after = goals.wanted(cluster)
+    after = goals.target_owners(cluster)
     assert after == [tuple("n6" if n == "n2" else n for n in names) for names in before]
     assert [cluster.status(name) for name in ("n2", "n6")] == [LEAVING, IN]
 
@@ -282,7 +282,7 @@ def test_removing_two_of_three_replicas_needs_force_and_reports_data_loss() -> N
     stage(hand, "n1", "remove", "n2", force=True)
     stage(hand, "n1", "remove", "n3", force=True)
     plan = done(hand, "n1", "plan")
-    both = sum({"n2", "n3"} <= {*names} for names in goals.present(hand.nodes["n1"].cluster))
+    both = sum({"n2", "n3"} <= {*names} for names in goals.current_owners(hand.nodes["n1"].cluster))
     assert f"{both} partitions have too few replicas left" in plan["loss"]
     assert not any("--force" in text for text in plan["violations"])
 
@@ -360,7 +360,7 @@ def test_commit_rejects_a_stale_plan() -> None:
     assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
     done(hand, "n1", "clear", node="n7")
     cluster = hand.nodes["n1"].cluster
-    owners = goals.wanted(cluster)[0][::-1]
+    owners = goals.target_owners(cluster)[0][::-1]
     number = 5 << 16
     cluster.change("g/0", Goal(number, tie_of(owners, ()), owners))
     assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
@@ -398,7 +398,7 @@ def test_second_change_is_planned_from_current_owners_and_supersedes_the_first()
         stage(two, "n1", "join", name)
     plan_two = commit(two, "n1")
     rosters = [hand.nodes["n1"].cluster for hand in (one, two)]
-    assert goals.wanted(rosters[0]) == goals.wanted(rosters[1])
+    assert goals.target_owners(rosters[0]) == goals.target_owners(rosters[1])
     assert plan_one["moves"] == plan_two["moves"]
 
 
@@ -421,19 +421,19 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
     hand = ManualRing(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
-    before = goals.wanted(cluster)
+    before = goals.target_owners(cluster)
     stage(hand, "n1", "join", "n6")
     task = commit(hand, "n1")["task"]
     told = done(hand, "n1", "abort", task=task)
     assert told["task"] == task
     assert cluster.desired_statuses["n6"] == DesiredStatus(2, OUT, 1, 0)
-    assert goals.wanted(cluster) == before
+    assert goals.target_owners(cluster) == before
     assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, told["undo"]]
     assert refused(hand, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
     again = done(hand, "n1", "resume", task=task)
     assert again["resumes"] == task
     assert cluster.desired_statuses["n6"].status == IN
-    assert sum("n6" in names for names in goals.wanted(cluster)) == 32
+    assert sum("n6" in names for names in goals.target_owners(cluster)) == 32
     assert "was not aborted" in refused(hand, "n1", "resume", task=again["task"])[0]
 
 
@@ -456,8 +456,8 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
             cluster.adopt(partition, ring.advanced(ownership))
     told = done(hand, "n1", "abort", task=task)
     assert told["arcs"] == told["moves"] == 1
-    assert goals.present(cluster)[gained[1]] == cluster.table.ownerships[gained[1]].next
-    assert not any("n6" in names for names in goals.wanted(cluster))
+    assert goals.current_owners(cluster)[gained[1]] == cluster.table.ownerships[gained[1]].next
+    assert not any("n6" in names for names in goals.target_owners(cluster))
 
 
 def test_removal_cannot_be_aborted() -> None:
@@ -497,7 +497,7 @@ def arrive(cluster: ClusterState) -> None:
     """Complete every partition move immediately."""
     for partition, goal in enumerate(cluster.goals):
         ownership = cluster.table.ownerships[partition]
-        if not goals.arrived(cluster, partition):
+        if not goals.is_at_goal(cluster, partition):
             move = ring.proposal(ownership.round + 1, ring.COPYING, ownership.current, goal.owners)
             cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
@@ -621,7 +621,7 @@ def merge(sides: Sequence[Side], rng: random.Random) -> None:
 def check_wanted(cluster: ClusterState, config: Config) -> None:
     members = cluster.target_members()
     quota = Quota(members, config.n, config.partitions)
-    wanted = goals.wanted(cluster)
+    wanted = goals.target_owners(cluster)
     loads = Counter(name for names in wanted for name in names)
     for names in wanted:
         assert len(names) == len({*names}) == min(config.n, len(members))
@@ -716,12 +716,12 @@ def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     both.commit([("join", {"node": "n6"}), ("join", {"node": "n7"})])
     merge([left, right], random.Random(2))
     assert left.changes.mend()
-    assert goals.wanted(left.cluster) == goals.wanted(both.cluster)
-    states = {n: s.state for n, s in goals.standings(left.cluster).items()}
+    assert goals.target_owners(left.cluster) == goals.target_owners(both.cluster)
+    states = {n: s.state for n, s in goals.task_progress(left.cluster).items()}
     assert states.popitem()[1] == "running"
     assert "superseded" in states.values()
     arrive(left.cluster)
-    states = {n: s.state for n, s in goals.standings(left.cluster).items()}
+    states = {n: s.state for n, s in goals.task_progress(left.cluster).items()}
     assert list(states.values()) == ["superseded", "superseded", "done"]
 
 
@@ -852,7 +852,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
     for step in range(12):
         cluster = side.cluster
         inside = sorted(cluster.target_members())
-        before = goals.wanted(cluster)
+        before = goals.target_owners(cluster)
         verb = rng.choice(["join", "join", "leave", "remove", "replace", "reweight"])
         node = rng.choice(inside)
         side.changes._detector.dead = [node] if verb == "remove" else []
@@ -867,7 +867,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
         if (verb == "join" and len(inside) >= 24) or not side.commit([(verb, body)]):
             continue
         check_wanted(cluster, config)
-        after = goals.wanted(cluster)
+        after = goals.target_owners(cluster)
         moved = sum(len({*new} - {*old}) for old, new in zip(before, after, strict=True))
         load = Counter(name for names in before for name in names)
         if verb == "replace":

@@ -31,7 +31,7 @@ def loads(table: list[Owners]) -> Counter[str]:
 
 
 def tables(hand: ManualRing) -> list[list[Owners]]:
-    return [goals.present(node.cluster) for node in hand.nodes.values()]
+    return [goals.current_owners(node.cluster) for node in hand.nodes.values()]
 
 
 @contextmanager
@@ -92,7 +92,7 @@ def test_an_upgraded_ring_changes_primaries_by_commit_without_copying() -> None:
     assert commit(hand, "n1")["moves"] == 0
     hand.until(lambda: all(len(loads(table)) == 1 for table in tables(hand)))
     assert not any(isinstance(sent, m.Register) and sent.phase for _, _, sent in hand.sent)
-    assert [x.state for x in goals.standings(hand.nodes["n1"].cluster).values()] == ["done"]
+    assert [x.state for x in goals.task_progress(hand.nodes["n1"].cluster).values()] == ["done"]
     assert "nothing is staged" in change(hand, "n1", "plan")[1]["error"]
     hand.start("n3")
     hand.check_data()
