@@ -27,7 +27,7 @@ from zmq.utils import z85
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import DENIED
-from dynamo.core.cluster.access import Access, Rights, described
+from dynamo.core.cluster.access import Access, Rights, key_report
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.net.key_files import KeyPair
 from dynamo.server.handshake_monitor import PEER_RETRY_MS, Refusals
@@ -131,8 +131,8 @@ class Guard:
     def refusal(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Answer | None:
         """The response to an unauthorized request or a RIGHTS query, or None for the node's."""
         if holder is not None and type(message) is m.Status and message.what == reports.RIGHTS:
-            return m.StatusIs(message.req, msgspec.json.encode(described(holder.name, holder.key)))
-        role = holder.lacks(message) if holder is not None else "any"
+            return m.StatusIs(message.req, msgspec.json.encode(key_report(holder.name, holder.key)))
+        role = holder.missing_role(message) if holder is not None else "any"
         name = holder.name if holder is not None else "a revoked key"
         if not role:
             if isinstance(message, (m.Change, m.Faults)):

@@ -239,7 +239,7 @@ def _loop(
 
 def _make_node(settings: Settings, store: Store) -> Node:
     rng = random.Random(os.urandom(16))
-    config = fixed_settings.governing(settings.config, dict(store.scan(RING)))
+    config = fixed_settings.with_stored_n(settings.config, dict(store.scan(RING)))
     for mismatch in fixed_settings.mismatches(settings.config, config):
         log.warning(mismatch)
     # Without initial access keys, a new ring would reject all nodes and clients.

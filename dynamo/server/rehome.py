@@ -180,12 +180,12 @@ def rehome(data: Path, me: str, shape: Shape, relabel: Callable[[str], str]) -> 
     `relabel` maps the old ring's label (see `Settings`) to the new one.
     """
     cluster, rows = look(data, RING)
-    forgotten = dict.fromkeys(ownring.FORGOTTEN)
+    forgotten = dict.fromkeys(ownring.DROPPED_META)
     hand_over(data, relabel(cluster), me, {RING: _changes(rows, me, shape), META: forgotten})
 
 
 def _changes(rows: dict[bytes, bytes], me: str, shape: Shape) -> dict[bytes, bytes | None]:
     try:
-        return ownring.settle(rows, me, *shape)
-    except ownring.Unfit as error:
+        return ownring.detach(rows, me, *shape)
+    except ownring.CloneMismatch as error:
         raise Unfit(f"cannot restore into a separate ring: {error}{ELSE}") from None

@@ -75,7 +75,7 @@ class FakeStore:
         )
         if why := buckets.mismatch(properties, request):
             raise Refusal(m.WRONG_TYPE, why)
-        request = buckets.completed(properties, request, len(NAMES))
+        request = buckets.with_defaults(properties, request, len(NAMES))
         return (
             self._get(request, wall_ms)
             if isinstance(request, m.Get)
@@ -85,20 +85,20 @@ class FakeStore:
     def _status(self) -> Message:
         """Report convergence: one dictionary represents all replicas."""
         report: dict[str, Any] = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
-        report["buckets"] = buckets.listed(self._properties)
+        report["buckets"] = buckets.list_buckets(self._properties)
         return m.StatusIs(0, msgspec.json.encode(report))
 
     def _change(self, op: Op) -> Message:
         """Set bucket properties, the only admin change that a client makes."""
         try:
-            name, made = buckets.changed(
+            name, made = buckets.apply_change(
                 self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
         except Unwanted as refusal:
             report = {"error": refusal.error, "try": refusal.advice}
             return m.Changed(0, 0, msgspec.json.encode(report))
         self._properties[name] = made
-        return m.Changed(0, 1, msgspec.json.encode(buckets.told(name, made)))
+        return m.Changed(0, 1, msgspec.json.encode(buckets.bucket_report(name, made)))
 
     def _get(self, request: m.Get, wall_ms: int) -> Message:
         key = request.key

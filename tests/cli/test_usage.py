@@ -31,7 +31,7 @@ SHOP = full_key(b"shop", b"").hex()
     ],
 )
 def test_queries_require_their_role(grant, query, lacks):
-    assert Rights("app", Key(1, ("x" * 40,), (grant,))).lacks(m.Status(1, 1, query)) == lacks
+    assert Rights("app", Key(1, ("x" * 40,), (grant,))).missing_role(m.Status(1, 1, query)) == lacks
 
 
 @pytest.fixture(scope="module")

@@ -129,7 +129,7 @@ def test_n_is_derived_from_a_store_that_has_not_recorded_it(nodes: int, configur
     cluster_state(Config(partitions=8), ring[0], ring, store)
     rows = dict(store.scan(RING))
     assert fixed_settings.KEY not in rows
-    assert fixed_settings.governing(Config(n=configured, partitions=8), rows).n == 3
+    assert fixed_settings.with_stored_n(Config(n=configured, partitions=8), rows).n == 3
 
 
 @pytest.mark.parametrize(("zones", "share"), [("aabb", 0.5), ("aabbcc", 0), ("abc", 0)])

@@ -231,7 +231,7 @@ def _stored_differences(settings: Settings) -> list[str]:
             f"{settings.data_dir} belongs to {label!r}, not to {settings.label!r}: the cluster "
             "name, secret file and partitions cannot be changed"
         ]
-    stored = fixed_settings.governing(settings.config, rows)
+    stored = fixed_settings.with_stored_n(settings.config, rows)
     return fixed_settings.mismatches(settings.config, stored)
 
 

@@ -47,9 +47,8 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.access import listed
-from dynamo.core.cluster.buckets import listed as bucket_list
-from dynamo.core.cluster.buckets import properties_of, told
+from dynamo.core.cluster.access import list_keys
+from dynamo.core.cluster.buckets import bucket_report, list_buckets, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Table
@@ -121,8 +120,8 @@ class Inspection:
             "transfers": self.transfers,
             "gossip": self.gossip,
             "exchange": self._compare_now,
-            "keys": lambda: reports.AccessKeys(node=name, keys=listed(cluster)),
-            "buckets": lambda: reports.Buckets(node=name, buckets=bucket_list(cluster.properties)),
+            "keys": lambda: reports.AccessKeys(node=name, keys=list_keys(cluster)),
+            "buckets": lambda: reports.Buckets(node=name, buckets=list_buckets(cluster.properties)),
             "groups": lambda: large_groups(store, replica.trees, named=False),
             "groups named": lambda: large_groups(store, replica.trees, named=True),
             "repair": others.repair,
@@ -371,7 +370,7 @@ class Inspection:
             "purged": {
                 a.hex(): n for a, n in self._replica.purged(partition, clock, actors).items()
             },
-            "bucket": told(ring.split_key(full)[0].hex(), held),
+            "bucket": bucket_report(ring.split_key(full)[0].hex(), held),
             "equal_ms": self._exchange.peer_progress.equal_ms(partition, self._turn.now_ms),
         }
 

@@ -56,22 +56,22 @@ Grant = tuple[str, str, str]
 ANY_NODE: Grant = (NODE, "*", "")
 
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
-_ADMIN_ASKS = ("keys", "exchange", "compact")
+_ADMIN_QUERIES = ("keys", "exchange", "compact")
 
 
 class Rights:
     """The permissions of an access key. Data roles are lists of full-key prefixes."""
 
-    __slots__ = ("_begin", "_roles", "key", "name", "shared")
+    __slots__ = ("_prefixes", "_roles", "key", "name", "shared")
 
     def __init__(self, name: str, key: Key) -> None:
         self.name = name
         self.key = key
         self.shared = ANY_NODE in key.allow
         self._roles = frozenset(role for role, _, _ in key.allow)
-        self._begin = {
+        self._prefixes = {
             role: tuple(
-                [_beginning(b, prefix) for r, b, prefix in key.allow if r in _includers(role)]
+                [_key_prefix(b, prefix) for r, b, prefix in key.allow if r in _includers(role)]
             )
             for role in SCOPED
         }
@@ -82,11 +82,11 @@ class Rights:
 
     def covers(self, role: str, full: bytes) -> bool:
         """Return whether a data role was granted for a full key, or for all keys with a prefix."""
-        return groups.as_plain(full).startswith(self._begin[role])
+        return groups.as_plain(full).startswith(self._prefixes[role])
 
     def covers_part(self, role: str, prefix: bytes) -> bool:
         """Return whether a data role was granted for some of the plain keys with a prefix."""
-        return any(begin.startswith(prefix) for begin in self._begin[role])
+        return any(begin.startswith(prefix) for begin in self._prefixes[role])
 
     def denial(self, role: str) -> str:
         """Return the error message for a request that needs this role."""
@@ -100,7 +100,7 @@ class Rights:
         """Return whether the key permits any client request."""
         return any(role != NODE for role in self._roles)
 
-    def lacks(self, message: Message) -> str:
+    def missing_role(self, message: Message) -> str:
         """Return the missing role for a client request, or "" if it is allowed."""
         asked = message.what if isinstance(message, m.Status) else ""
         if isinstance(message, m.Get | m.Range | m.Wait):
@@ -119,7 +119,7 @@ class Rights:
             role, full = READ, b""
         else:
             status = isinstance(message, m.Status)
-            role = METRICS if status and asked not in _ADMIN_ASKS else ADMIN
+            role = METRICS if status and asked not in _ADMIN_QUERIES else ADMIN
             return "" if self.may(role) else role
         return "" if self.covers(role, full) else role
 
@@ -162,7 +162,7 @@ def _includers(role: str) -> tuple[str, ...]:
     return _INCLUDED.get(role, (role,))
 
 
-def _beginning(bucket: str, prefix: str) -> bytes:
+def _key_prefix(bucket: str, prefix: str) -> bytes:
     return full_key(bucket.encode(), prefix.encode()) if bucket else b""
 
 
@@ -176,12 +176,12 @@ def _from_hex(text: str) -> bytes:
 # --- Changes --------------------------------------------------------------------------------------
 
 
-def listed(cluster: ClusterState) -> list[reports.AccessKey]:
+def list_keys(cluster: ClusterState) -> list[reports.AccessKey]:
     """List all access keys for display, including revoked ones."""
-    return [described(name, key) for name, key in sorted(cluster.keys.items())]
+    return [key_report(name, key) for name, key in sorted(cluster.keys.items())]
 
 
-def described(name: str, key: Key) -> reports.AccessKey:
+def key_report(name: str, key: Key) -> reports.AccessKey:
     """Return the report of one access key."""
     return {"name": name, "publics": list(key.publics), "allow": [list(x) for x in key.allow]}
 
@@ -211,13 +211,13 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
     elif action == "revoke old":
         publics, allow = held.publics[:1], held.allow
     elif action == "revoke":
-        _check_last(cluster, name)
+        _check_last_admin(cluster, name)
         publics, allow = (), ()
     else:
         raise Refusal(f"unknown access key operation {action!r}")
-    made = Key(held.ver + 1 if held else 1, publics, allow)
-    cluster.change(f"k/{name}", made)
-    return described(name, made)
+    key_item = Key(held.ver + 1 if held else 1, publics, allow)
+    cluster.change(f"k/{name}", key_item)
+    return key_report(name, key_item)
 
 
 def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
@@ -254,7 +254,7 @@ def _unused(cluster: ClusterState, public: Any) -> str:
 def _grants(allow: Any) -> tuple[Grant, ...]:
     if type(allow) is not list or not 1 <= len(allow) <= GRANTS_MAX:
         raise Refusal(f"an access key must have 1 to {GRANTS_MAX} grants")
-    found = []
+    grants = []
     for grant in allow:
         if type(grant) is not list or len(grant) != 3 or any(type(x) is not str for x in grant):
             raise Refusal("each grant must consist of a role, a bucket and a key prefix")
@@ -269,11 +269,11 @@ def _grants(allow: Any) -> tuple[Grant, ...]:
             )
         if not (bucket + prefix).isprintable():
             raise Refusal("bucket names and key prefixes in a grant must be printable")
-        found.append((role, bucket, prefix))
-    return tuple(found)
+        grants.append((role, bucket, prefix))
+    return tuple(grants)
 
 
-def _check_last(cluster: ClusterState, name: str) -> None:
+def _check_last_admin(cluster: ClusterState, name: str) -> None:
     """Protect the last admin key (A3)."""
     admins = [
         other

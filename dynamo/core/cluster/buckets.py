@@ -46,34 +46,34 @@ _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
 # --- requests -------------------------------------------------------------------------------------
 
 
-def properties_of(held: Known, key: bytes) -> Properties:
+def properties_of(properties: Known, key: bytes) -> Properties:
     """Return the properties of a full key's bucket, or NO_PROPERTIES."""
     if not key[0]:  # in a group
         key = key[1:]
-    return held.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
+    return properties.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
 
 
-def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.Get:
+def with_defaults(properties: Properties, request: m.Put | m.Get, owners: int) -> m.Put | m.Get:
     """Apply bucket defaults to a request. `owners` is the key's current replica count."""
-    if isinstance(asked, m.Get):
-        return replace(asked, r=asked.r or min(held.r, owners))
-    exempt = asked.flags & (DELETE | UPDATE | m.NO_TTL)
-    expires = not exempt and asked.value[:1] != crdt.CRDT_TAG
-    ttl_ms = asked.ttl_ms or held.ttl_ms * expires
-    return replace(asked, w=asked.w or min(held.w, owners), ttl_ms=ttl_ms)
+    if isinstance(request, m.Get):
+        return replace(request, r=request.r or min(properties.r, owners))
+    exempt = request.flags & (DELETE | UPDATE | m.NO_TTL)
+    expires = not exempt and request.value[:1] != crdt.CRDT_TAG
+    ttl_ms = request.ttl_ms or properties.ttl_ms * expires
+    return replace(request, w=request.w or min(properties.w, owners), ttl_ms=ttl_ms)
 
 
-def mismatch(held: Properties, message: Message) -> str:
+def mismatch(properties: Properties, message: Message) -> str:
     """Return why a request does not match the bucket's type, or ""."""
-    if not held.type or not isinstance(message, m.Put) or message.flags & DELETE:
+    if not properties.type or not isinstance(message, m.Put) or message.flags & DELETE:
         return ""
     kind = _type_of(message.value, message.flags)
-    if kind in (held.type, None):
+    if kind in (properties.type, None):
         return ""
     given = f"a {crdt.NAMES[kind]}" if kind else "a plain value"
     return (
-        f"every key in this bucket must be a {crdt.NAMES[held.type]}, but the request is "
-        f"for {given}"
+        f"every key in this bucket must be a {crdt.NAMES[properties.type]}, but the "
+        f"request is for {given}"
     )
 
 
@@ -91,22 +91,24 @@ def _type_of(payload: bytes, flags: int) -> int | None:
 # --- changes --------------------------------------------------------------------------------------
 
 
-def listed(known: Known) -> list[reports.Bucket]:
-    """List the buckets that have properties, in the format of `told`."""
+def list_buckets(known: Known) -> list[reports.Bucket]:
+    """List the buckets that have properties, in the format of `bucket_report`."""
     return [
-        told(name, held) for name, held in sorted(known.items()) if held[1:] != NO_PROPERTIES[1:]
+        bucket_report(name, properties)
+        for name, properties in sorted(known.items())
+        if properties[1:] != NO_PROPERTIES[1:]
     ]
 
 
-def told(name: str, held: Properties) -> reports.Bucket:
+def bucket_report(name: str, properties: Properties) -> reports.Bucket:
     """Return properties as plain values, with None for an unset type, level or ttl."""
     return {
         "bucket": name,  # in hex
-        "conflicts": _word(_CONFLICTS, held.conflicts),
-        "type": crdt.NAMES.get(held.type),
-        "r": _level_told(held.r),
-        "w": _level_told(held.w),
-        "ttl_ms": held.ttl_ms or None,
+        "conflicts": _word(_CONFLICTS, properties.conflicts),
+        "type": crdt.NAMES.get(properties.type),
+        "r": _level_report(properties.r),
+        "w": _level_report(properties.w),
+        "ttl_ms": properties.ttl_ms or None,
     }
 
 
@@ -114,25 +116,25 @@ def _word(words: dict[str, int], value: int) -> str:
     return next(word for word, meant in words.items() if meant == value)
 
 
-def _level_told(value: int) -> int | str | None:
+def _level_report(value: int) -> int | str | None:
     return _word(_LEVELS, value) if value < 0 else value or None
 
 
 def change_bucket(cluster: ClusterState, n: int, body: Body) -> reports.Bucket:
     """Update a bucket's properties and return the result. `n` is the replication factor."""
-    name, made = changed(cluster.properties, n, body)
-    held = cluster.properties.get(name)
-    if made != (held or NO_PROPERTIES):
-        if held is None and len(cluster.properties) >= BUCKETS_MAX:
+    name, updated = apply_change(cluster.properties, n, body)
+    properties = cluster.properties.get(name)
+    if updated != (properties or NO_PROPERTIES):
+        if properties is None and len(cluster.properties) >= BUCKETS_MAX:
             raise Refusal(
                 f"the limit of {BUCKETS_MAX:,} buckets with properties has been reached (reset "
                 "buckets still count): reuse one of them"
             )
-        cluster.change(f"p/{name}", made)
-    return told(name, made)
+        cluster.change(f"p/{name}", updated)
+    return bucket_report(name, updated)
 
 
-def changed(known: Known, n: int, body: Body) -> tuple[str, Properties]:
+def apply_change(known: Known, n: int, body: Body) -> tuple[str, Properties]:
     """Return the bucket and its properties after {"bucket": hex, "set": {property: value}}.
 
     A value of None resets a property to its default.
@@ -140,14 +142,14 @@ def changed(known: Known, n: int, body: Body) -> tuple[str, Properties]:
     name, wanted = _name(body.get("bucket")), body.get("set")
     if type(wanted) is not dict:
         raise Refusal("properties must be a mapping of names to values")
-    held = made = known.get(name, NO_PROPERTIES)
+    properties = updated = known.get(name, NO_PROPERTIES)
     for field, value in wanted.items():
         if field not in _READ:
             raise Refusal(f"unknown bucket property {field!r:.40}: choose from {', '.join(_READ)}")
         read = 0 if value is None else _READ[field](field, value, n)
-        made = made._replace(**{field: read})
-    _check_together(made)
-    return name, held if made == held else made._replace(ver=held.ver + 1)
+        updated = updated._replace(**{field: read})
+    _check_compatible(updated)
+    return name, properties if updated == properties else updated._replace(ver=properties.ver + 1)
 
 
 def _name(text: Any) -> str:
@@ -196,16 +198,16 @@ _READ: dict[str, Callable[[str, Any, int], int]] = {
 }
 
 
-def _check_together(made: Properties) -> None:
+def _check_compatible(updated: Properties) -> None:
     """Reject incompatible combinations of properties."""
-    kind = crdt.NAMES.get(made.type)
-    if kind and made.conflicts == NEWEST:
+    kind = crdt.NAMES.get(updated.type)
+    if kind and updated.conflicts == NEWEST:
         raise Refusal(
             f"a {kind} merges all updates, so it cannot use last write wins: leave conflicts at "
             "its default",
             "dynamo bucket set NAME --default conflicts",
         )
-    if kind and made.ttl_ms:
+    if kind and updated.ttl_ms:
         raise Refusal(
             f"a {kind} bucket cannot have a default expiry: leave ttl at its default",
             "dynamo bucket set NAME --default ttl",

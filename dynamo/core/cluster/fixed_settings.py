@@ -32,7 +32,7 @@ def encode(config: Config) -> bytes:
     return msgspec.msgpack.encode(config.n)
 
 
-def governing(config: Config, rows: Mapping[bytes, bytes]) -> Config:
+def with_stored_n(config: Config, rows: Mapping[bytes, bytes]) -> Config:
     """Return `config` with the ring's n. `rows` is the content of the RING space."""
     if KEY in rows:
         n = msgspec.msgpack.decode(rows[KEY], type=int)

@@ -212,7 +212,7 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
     """
     if not cluster.is_applicant(name):
         return
-    if why := Releases(cluster).lack(NAME_REUSE, "reusing a node name"):
+    if why := Releases(cluster).why_unsupported(NAME_REUSE, "reusing a node name"):
         raise Refusal(why)
     if cluster.table.partitions_of(name) or any(name in goal.owners for goal in cluster.goals):
         raise Refusal(

@@ -20,23 +20,23 @@ from dynamo.core.cluster.items import IN, KINDS, LEAVING, DesiredStatus, Record
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
-FORGOTTEN = (b"place", b"releases")  # META rows about the nodes of the original ring
+DROPPED_META = (b"place", b"releases")  # META rows about the nodes of the original ring
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode
 
 
-class Unfit(ValueError):
+class CloneMismatch(ValueError):
     """The new ring's configuration does not match the data. The message says what to change."""
 
 
-def settle(
+def detach(
     rows: Mapping[bytes, bytes], me: str, members: Sequence[Member], partitions: int, n: int
 ) -> dict[bytes, bytes | None]:
     """Return the updates to the RING space of node `me`, with None for a deletion.
 
     `rows` is the current content. The other arguments come from the new ring's configuration.
-    Raises Unfit.
+    Raises CloneMismatch.
     """
     _check(rows, members, partitions, n)
     changes: dict[bytes, bytes | None] = {
@@ -59,22 +59,22 @@ def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:
 def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: int, n: int) -> None:
     ownerships, goals, statuses = (_items(rows, kind) for kind in "rgw")
     if len(ownerships) != partitions:
-        raise Unfit(
+        raise CloneMismatch(
             f"the source ring has {len(ownerships)} partitions, but this one has {partitions}: set "
             f"partitions = {len(ownerships)} in every node's configuration file"
         )
-    owners = [(*found.current, *found.next) for found in ownerships.values()]
-    owners += [found.owners for found in goals.values()]
-    copies = max(len(found.current) for found in ownerships.values())
+    owners = [(*item.current, *item.next) for item in ownerships.values()]
+    owners += [item.owners for item in goals.values()]
+    copies = max(len(item.current) for item in ownerships.values())
     if copies > n:
-        raise Unfit(
+        raise CloneMismatch(
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"
         )
     needed = {name for names in owners for name in names}
     known = needed | {name for name, desired in statuses.items() if desired.status in (IN, LEAVING)}
     given = {member.name for member in members}
     if not needed <= given <= known:
-        raise Unfit(
+        raise CloneMismatch(
             f"the source ring has the nodes {_listed(known)}, but this one has {_listed(given)}: "
             "list the same names in every node's configuration file"
         )

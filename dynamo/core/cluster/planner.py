@@ -254,7 +254,7 @@ class _Filler:
 
     LOOK = 8
 
-    __slots__ = ("heaps", "layout", "met", "quota")
+    __slots__ = ("heaps", "layout", "quota", "shared")
 
     def __init__(self, layout: _Layout) -> None:
         self.layout = layout
@@ -266,38 +266,38 @@ class _Filler:
         for heap in self.heaps.values():
             heapify(heap)
         # How many partitions a node shares with each other node.
-        self.met: dict[str, dict[str, int]] = {name: {} for name in self.quota.names}
+        self.shared: dict[str, dict[str, int]] = {name: {} for name in self.quota.names}
 
     def fill(self) -> None:
         for owners in self.layout.owners:
             for i, name in enumerate(owners):
-                self._meet(name, owners[:i])
+                self._count_shared(name, owners[:i])
         for count in range(self.quota.length):
             for partition, owners in enumerate(self.layout.owners):
                 if len(owners) == count:
                     self._fill_one(partition, owners)
 
-    def _meet(self, name: str, owners: list[str]) -> None:
+    def _count_shared(self, name: str, owners: list[str]) -> None:
         for owner in owners:
             for a, b in ((name, owner), (owner, name)):
-                self.met[a][b] = self.met[a].get(b, 0) + 1
+                self.shared[a][b] = self.shared[a].get(b, 0) + 1
 
     def _fill_one(self, partition: int, owners: list[str]) -> None:
         popped = self._neediest(owners)
         free = [entry for entry in popped if entry.name not in owners]
         # Below `length` owners, some zone is below both its cap and its size.
         assert free, "P1"
-        best = min(free, key=lambda entry: (self._meetings(entry.name, owners), entry))
+        best = min(free, key=lambda entry: (self._shared_with(entry.name, owners), entry))
         name = best.name
-        self._meet(name, owners)
+        self._count_shared(name, owners)
         self.layout.give(partition, name)
         for entry in popped:
             back = entry if entry is not best else self.quota.key(name, self.layout.load[name])
             heappush(self.heaps[self.quota.zone[back.name]], back)
 
-    def _meetings(self, name: str, owners: list[str]) -> int:
-        met = self.met[name]
-        return sum(met.get(owner, 0) for owner in owners)
+    def _shared_with(self, name: str, owners: list[str]) -> int:
+        shared = self.shared[name]
+        return sum(shared.get(owner, 0) for owner in owners)
 
     def _neediest(self, owners: list[str]) -> list[_Rank]:
         """Pop up to `LOOK` equally underloaded nodes from zones with room, plus any owners passed.
@@ -305,18 +305,22 @@ class _Filler:
         The caller pushes them back.
         """
         popped: list[_Rank] = []
-        found: list[_Rank] = []
+        candidates: list[_Rank] = []
         look = self.LOOK if owners else 1
         inside = [self.quota.zone[owner] for owner in owners]
         cap = self.quota.zone_cap
         tops = [heap[0] for zone, heap in self.heaps.items() if heap and inside.count(zone) < cap]
         heapify(tops)
-        while tops and len(found) < look and (not found or tops[0].excess == found[0].excess):
+        while (
+            tops
+            and len(candidates) < look
+            and (not candidates or tops[0].excess == candidates[0].excess)
+        ):
             entry = heappop(tops)
             heap = self.heaps[self.quota.zone[entry.name]]
             popped.append(heappop(heap))
             if entry.name not in owners:
-                found.append(entry)
+                candidates.append(entry)
             if heap:
                 heappush(tops, heap[0])
         return popped
@@ -416,14 +420,14 @@ def _ordered(layout: _Layout) -> list[Owners]:
         row = [name if name in owners else "" for name in dict.fromkeys(old)][:length]
         row += [""] * (length - len(row))
         seats.append(row)
-        news = [name for name in owners if name not in row]
+        added = [name for name in owners if name not in row]
         late.append(
-            [name for _, name in sorted((mmh3.hash(f"{name} {partition}"), name) for name in news)]
+            [name for _, name in sorted((mmh3.hash(f"{name} {partition}"), name) for name in added)]
         )
     _Firsts(seats, late, layout.quota).level()
     planned: list[Owners] = []
-    for row, news in zip(seats, late, strict=True):
-        queue = iter(news)
+    for row, added in zip(seats, late, strict=True):
+        queue = iter(added)
         planned.append(tuple(name or next(queue) for name in row))
     return planned
 
@@ -442,9 +446,9 @@ class _Firsts:
         self.late = late
         self.load = dict.fromkeys(quota.names, 0)
         self.held: dict[str, list[int]] = {name: [] for name in quota.names}
-        for row, news in zip(seats, late, strict=True):
-            if row[0] or len(news) == 1:
-                self.load[row[0] or news[0]] += 1
+        for row, added in zip(seats, late, strict=True):
+            if row[0] or len(added) == 1:
+                self.load[row[0] or added[0]] += 1
         self.open = [
             partition
             for partition, row in enumerate(seats)

@@ -30,7 +30,7 @@ from dynamo.core.version import FIRST_VERSION
 LEVEL = 3
 SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0")
 
-ENDING = 1  # CRDTs can have a TTL
+CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
 GROUPS = 2  # keys can be in ordered groups
 RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node relays
@@ -55,7 +55,7 @@ class Releases:
         records = self._cluster.records
         # Ignoring unknown nodes keeps this bounded.
         if self._levels.get(name) != level and name in records:
-            kept = {other: told for other, told in self._levels.items() if other in records}
+            kept = {other: reported for other, reported in self._levels.items() if other in records}
             self._levels = kept | {name: level}
             self._store.put(META, _KEY, _encode(self._levels))
 
@@ -77,7 +77,7 @@ class Releases:
             [x for x in cluster.member_names if x not in self._levels and x != cluster.name]
         )
 
-    def lack(self, level: int, what: str) -> str:
+    def why_unsupported(self, level: int, what: str) -> str:
         """Return a sentence that says why the ring does not support `what` yet, or ""."""
         behind = self.behind(level)
         if not behind:
@@ -90,11 +90,11 @@ class Releases:
             "version: upgrade first"
         )
 
-    def forbid_end(self, put: m.Put) -> str:
+    def why_ttl_unsupported(self, put: m.Put) -> str:
         """Return why a PUT may not set a ttl yet, or "" if it may.
 
         Retries are not rejected, because the first attempt may have been applied.
         """
         if put.attempt or not (put.flags & UPDATE or put.value[:1] == CRDT_TAG):
             return ""
-        return self.lack(ENDING, "a ttl for a counter, set or other CRDT")
+        return self.why_unsupported(CRDT_TTL, "a ttl for a counter, set or other CRDT")

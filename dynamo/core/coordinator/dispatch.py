@@ -13,7 +13,7 @@ from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import INVALID, KEY_TOO_LONG, OVERLOADED, WRONG_TYPE
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.buckets import completed, mismatch, properties_of
+from dynamo.core.cluster.buckets import mismatch, properties_of, with_defaults
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
@@ -91,7 +91,7 @@ class Dispatch:
             if self._cluster.properties:  # of any bucket
                 request = self._with_bucket_defaults(request)
             if isinstance(request, m.Put):
-                if request.ttl_ms and (why := self._releases.forbid_end(request)):
+                if request.ttl_ms and (why := self._releases.why_ttl_unsupported(request)):
                     raise Rejected(INVALID, why)
                 self._writes.start(client, request, deadline_ms, forwarded)
             else:
@@ -116,7 +116,7 @@ class Dispatch:
         """Raise `Rejected` unless every member supports groups."""
         if self._turn.grouped:
             return
-        if why := self._releases.lack(GROUPS, "a key group"):
+        if why := self._releases.why_unsupported(GROUPS, "a key group"):
             raise Rejected(INVALID, why)
         if unknown := self._releases.unreported():
             reachable = [name for name in unknown if self._routing.detector.usable(name)]
@@ -154,4 +154,4 @@ class Dispatch:
         if why:
             raise Rejected(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
-        return completed(properties, request, len(self._table.ownerships[partition].current))
+        return with_defaults(properties, request, len(self._table.ownerships[partition].current))

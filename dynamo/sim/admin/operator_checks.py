@@ -203,7 +203,7 @@ class AdminChecks(Asker):
             self._accuse("maps access keys to the wrong holders")
             return
         for request, of_people, of_node in REQUESTS:
-            if (people.lacks(request), node.lacks(request)) != (of_people, of_node):
+            if (people.missing_role(request), node.missing_role(request)) != (of_people, of_node):
                 self._accuse(f"makes the wrong authorization decision for {request}")
         speak = [access.speaks_for(public(self._founder), x) for x in (self._founder, ADMIN_NAME)]
         if speak != [True, False] or access.is_node(public(ADMIN_NAME)) or node.is_client:

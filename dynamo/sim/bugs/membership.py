@@ -105,7 +105,7 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
 @bug("A3", "I10", near=RACES)
 def last_key_revoked(patcher: Patcher) -> None:
     """The last admin key can be revoked."""
-    patcher.set(access, "_check_last", lambda cluster, name: None)
+    patcher.set(access, "_check_last_admin", lambda cluster, name: None)
 
 
 @bug("A1", "I10", near=RACES)

@@ -10,7 +10,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
-from dynamo.core.cluster.access import Access, Rights, change_key, listed
+from dynamo.core.cluster.access import Access, Rights, change_key, list_keys
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, REMOVED, DesiredStatus, Key
 from dynamo.core.cluster.membership_ops import Refusal
@@ -98,7 +98,7 @@ ALL_THERE_IS: dict[str, Message] = {
 )
 def test_grant_allows_only_its_own_requests(grant: tuple[str, str, str], may: str) -> None:
     rights = Rights("someone", Key(1, ("x" * 40,), (grant,)))
-    allowed = [name for name, message in ALL_THERE_IS.items() if not rights.lacks(message)]
+    allowed = [name for name, message in ALL_THERE_IS.items() if not rights.missing_role(message)]
     assert sorted(allowed) == sorted(["ring", *filter(None, may.split(", "))])
 
 
@@ -122,24 +122,27 @@ def test_a_granted_prefix_selects_groups_by_name(bucket, group, key, allowed) ->
         scan(head),
         status("key " + full.hex()),
     ):
-        assert (not rights.lacks(request)) == allowed
-    assert all(rights.lacks(scan(head[:length])) for length in range(12))
-    assert (rights.lacks(status("groups")), rights.lacks(status("groups named"))) == ("", "read")
+        assert (not rights.missing_role(request)) == allowed
+    assert all(rights.missing_role(scan(head[:length])) for length in range(12))
+    assert (rights.missing_role(status("groups")), rights.missing_role(status("groups named"))) == (
+        "",
+        "read",
+    )
 
 
 def test_a_truncated_group_prefix_does_not_reach_a_bucket_with_a_longer_name() -> None:
     rights = Rights("app", Key(1, ("x" * 40,), (("read", "shop", ""),)))
     head = groups.prefix(b"shops", b"ada")
     for length in range(len(head) + 1):
-        assert rights.lacks(scan(head[:length])) == "read"
-        assert rights.lacks(status("top " + head[:length].hex())) == "read"
+        assert rights.missing_role(scan(head[:length])) == "read"
+        assert rights.missing_role(status("top " + head[:length].hex())) == "read"
 
 
 def test_every_client_request_type_is_subject_to_authorization() -> None:
     """A2: a new request type requires the admin role by default."""
     assert {type(message) for message in ALL_THERE_IS.values()} == m.FROM_CLIENT
     nobody = Rights("nobody", Key(1, ("x" * 40,), ()))
-    assert [name for name, x in ALL_THERE_IS.items() if not nobody.lacks(x)] == ["ring"]
+    assert [name for name, x in ALL_THERE_IS.items() if not nobody.missing_role(x)] == ["ring"]
 
 
 # --- Node identity --------------------------------------------------------------------------------
@@ -198,7 +201,7 @@ def test_key_creation_rotation_and_revocation() -> None:
     assert access.holder("t" * 40).name == "shop"
     change_key(ring, {"name": "shop", "do": "revoke"})
     assert access.holder("t" * 40) is None
-    assert listed(ring)[-1] == {"name": "shop", "publics": [], "allow": []}
+    assert list_keys(ring)[-1] == {"name": "shop", "publics": [], "allow": []}
     change_key(ring, new("shop", "u", ("read", "", "")))
     assert access.holder("u" * 40).name == "shop"
 

@@ -11,7 +11,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.cluster.buckets import BUCKETS_MAX, change_bucket, listed
+from dynamo.core.cluster.buckets import BUCKETS_MAX, change_bucket, list_buckets
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member
@@ -48,12 +48,12 @@ def test_change_keeps_other_properties_and_none_resets_to_default():
         "w": 2,
         "ttl_ms": 5000,
     }
-    assert listed(ring.properties) == [told]
+    assert list_buckets(ring.properties) == [told]
     before = ring.hash
     change(ring, ttl_ms=5000)
     assert ring.hash == before, "a no-op change leaves nothing to gossip"
     change(ring, conflicts=None, r=None, ttl_ms=None, w=None)
-    assert listed(ring.properties) == []
+    assert list_buckets(ring.properties) == []
     assert ring.properties["61"].ver == 3, "the version is kept, so old values cannot return"
 
 
