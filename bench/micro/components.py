@@ -139,7 +139,7 @@ def all_cases() -> list[Case]:
 def _ring_cases() -> list[Case]:
     members = [ring.Member(f"n{i}", "127.0.0.1", 1, 2) for i in range(12)]
     shape = {member.name: (member.zone, member.weight) for member in members}
-    table = ring.Table(members, 3, PARTITIONS)
+    table = ring.OwnershipTable(members, 3, PARTITIONS)
     storage_key = ring.storage_key(KEY, PARTITIONS)
     record = encode_record(storage_key, PAYLOAD)
     return [

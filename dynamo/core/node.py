@@ -62,7 +62,7 @@ from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.cluster.ring import Member
 from dynamo.core.coordinator.dispatch import Dispatch
@@ -132,7 +132,7 @@ class Node:
         rng: random.Random,
         now_ms: int = 0,
         seeds: Sequence[str] = (),
-        keys: Mapping[str, Key] | None = None,
+        keys: Mapping[str, AccessKeyRecord] | None = None,
         bootstrap: Sequence[str] = (),
     ) -> None:
         """`founders` bootstrap a new ring; `seeds` are "host:port" peer addresses of one to join.

@@ -19,7 +19,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.cluster.access import Rights
-from dynamo.core.cluster.items import READ, WRITE, Key
+from dynamo.core.cluster.items import READ, WRITE, AccessKeyRecord
 
 CACHE_S = 1.0
 UNSUPPORTED_CACHE_S = 60.0  # older nodes log each query as a denied request
@@ -72,4 +72,4 @@ def _fetch(view: AsyncBucket[bytes]) -> Flow[Rights | None]:
     report = msgspec.json.decode(response_of(op).body)
     if not report:
         return None
-    return Rights(report["name"], Key(0, (), tuple(map(tuple, report["allow"]))))
+    return Rights(report["name"], AccessKeyRecord(0, (), tuple(map(tuple, report["allow"]))))

@@ -43,7 +43,7 @@ import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
-from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
@@ -174,7 +174,7 @@ class Settings:
     cluster: ClusterIdentity
     # This node's access key (None without authentication), and a new ring's initial keys.
     key: KeyPair | None
-    ring_keys: dict[str, Key]
+    ring_keys: dict[str, AccessKeyRecord]
     # The ring's name, id and partition count. The data directory must match, because all three
     # determine where a key is stored.
     label: str = field(repr=False)

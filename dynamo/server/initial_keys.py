@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from dynamo.core.cluster.access import ANY_NODE
-from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, Key
+from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import KeyPair, read_secret
 from dynamo.server.keyring import check_library, read_key
@@ -40,7 +40,7 @@ def own_key(me: str, path: Path) -> KeyPair:
     return key
 
 
-def shared_keys(path: Path) -> dict[str, Key]:
+def shared_keys(path: Path) -> dict[str, AccessKeyRecord]:
     """The initial access keys in a file from `dynamo keys init`; none for any other key file."""
     found = read_secret(path, ("public", "admin"))
     if found is None:
@@ -48,8 +48,8 @@ def shared_keys(path: Path) -> dict[str, Key]:
     if len(found["admin"]) != PUBLIC_CHARS:
         raise ValueError(f"{path} is corrupt: copy it from another node")
     return {
-        ALL_NODES: Key(1, (found["public"],), (ANY_NODE,)),
-        FIRST_ADMIN: Key(1, (found["admin"],), _EVERYTHING),
+        ALL_NODES: AccessKeyRecord(1, (found["public"],), (ANY_NODE,)),
+        FIRST_ADMIN: AccessKeyRecord(1, (found["admin"],), _EVERYTHING),
     }
 
 
@@ -70,7 +70,7 @@ def check_loopback(me: Member, founders: list[Member]) -> None:
 
 def first_keys(
     nodes: Mapping[str, str], admin: str, me: str, own: KeyPair | None
-) -> dict[str, Key]:
+) -> dict[str, AccessKeyRecord]:
     """The initial access keys of a ring: one per node, and an admin key that can add others.
 
     `nodes` maps each initial member to its public key, or to "" if it has none.
@@ -90,5 +90,7 @@ def first_keys(
         )
     if own.public != nodes[me]:
         raise ValueError(f"the key in node.key_file does not match the key of {me} in [[members]]")
-    keys = {name: Key(1, (public,), ((NODE, "", ""),)) for name, public in nodes.items()}
-    return keys | {FIRST_ADMIN: Key(1, (admin,), _EVERYTHING)}
+    keys = {
+        name: AccessKeyRecord(1, (public,), ((NODE, "", ""),)) for name, public in nodes.items()
+    }
+    return keys | {FIRST_ADMIN: AccessKeyRecord(1, (admin,), _EVERYTHING)}

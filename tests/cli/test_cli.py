@@ -46,7 +46,7 @@ from dynamo.client.formatting import (
     value_text,
 )
 from dynamo.client.parsing import parse_key
-from dynamo.core.cluster.ring import Member, Table, full_key
+from dynamo.core.cluster.ring import Member, OwnershipTable, full_key
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
 from tests.support.stalls import ignore_stalls
@@ -760,7 +760,7 @@ def test_explain_reports_a_corrupt_record_and_a_hint_held_by_a_replica() -> None
 def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     names = [f"n{i}" for i in range(1, 6)]
     members = [Member(name, "127.0.0.1", 7000 + at, 7100 + at) for at, name in enumerate(names)]
-    table = Table(members, 3, 64)
+    table = OwnershipTable(members, 3, 64)
     nodes = {m.name: Address(m.host, m.client_port) for m in members}
     ring = Topology(
         "c", 1, 3, 64, 0, 0, nodes, [table.owners(partition) for partition in range(64)]
@@ -822,7 +822,7 @@ def test_key_placement_matches_the_ring_table() -> None:
 
     topology = survey_of().ring
     members = [Member(name, *address, 1) for name, address in topology.nodes.items()]
-    table = Table(members, 3, 64)
+    table = OwnershipTable(members, 3, 64)
     for number in range(200):
         full = full_key(b"default", b"key:%d" % number)
         where = key_placement(topology, full)

@@ -8,7 +8,7 @@ from dynamo.cli.common.shared import Shell
 from dynamo.core.admin.usage import PAGE_ROWS
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import Rights
-from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import full_key
 from tests.support.commands import run_json, run_text
 
@@ -31,7 +31,10 @@ SHOP = full_key(b"shop", b"").hex()
     ],
 )
 def test_queries_require_their_role(grant, query, lacks):
-    assert Rights("app", Key(1, ("x" * 40,), (grant,))).missing_role(m.Status(1, 1, query)) == lacks
+    assert (
+        Rights("app", AccessKeyRecord(1, ("x" * 40,), (grant,))).missing_role(m.Status(1, 1, query))
+        == lacks
+    )
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
-from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.values import crdt
 from tests.support.manual_ring import ManualRing
@@ -104,7 +104,7 @@ def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
     hand = ManualRing()
     cluster = hand.nodes["n1"].cluster
     for name in ("one", "two"):
-        cluster.merge(f"k/{name}", Key(1, (name.ljust(40, "x"),), (("admin", "", ""),)))
+        cluster.merge(f"k/{name}", AccessKeyRecord(1, (name.ljust(40, "x"),), (("admin", "", ""),)))
     body = {"name": "three", "do": "new", "public": "3" * 40, "allow": [["read", "", ""]]}
     with pytest.raises(Refusal, match="access key names has been reached"):
         change_key(cluster, body)

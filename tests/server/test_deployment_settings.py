@@ -14,7 +14,7 @@ from dynamo.cli.nodes.initial_keys import shared_secrets
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
-from dynamo.core.cluster.ring import Member, Table
+from dynamo.core.cluster.ring import Member, OwnershipTable
 from dynamo.core.node import Node
 from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
@@ -136,6 +136,6 @@ def test_n_is_derived_from_a_store_that_has_not_recorded_it(nodes: int, configur
 def test_the_share_of_keys_without_a_read_quorum_when_a_zone_fails(
     zones: str, share: float
 ) -> None:
-    table = Table(members(zones), 3, 1024)
+    table = OwnershipTable(members(zones), 3, 1024)
     left = [sum(table.members[x].zone != "a" for x in each.current) for each in table.ownerships]
     assert sum(count < 2 for count in left) / 1024 == share

@@ -19,7 +19,7 @@ import zmq
 import dynamo
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER
-from dynamo.core.cluster.items import NODE, Key
+from dynamo.core.cluster.items import NODE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
 from dynamo.server.handshake_monitor import (
@@ -69,7 +69,7 @@ class Rig:
     def __init__(self) -> None:
         members = [Member(f"n{at}", "127.0.0.1", 7000 + at, 7100 + at) for at in range(1, 5)]
         self.key = new_pair()
-        keys = {"n1": Key(1, (self.key.public,), ((NODE, "", ""),))}
+        keys = {"n1": AccessKeyRecord(1, (self.key.public,), ((NODE, "", ""),))}
         self.cluster = cluster_state(Config(partitions=8), members[0], members, keys=keys)
         self.cluster.confirm()
         self.refusals = Refusals(self.cluster)

@@ -9,7 +9,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.storage import MemoryStore
 
@@ -19,7 +19,7 @@ def cluster_state(
     me: Member,
     founders: Sequence[Member],
     store: Store | None = None,
-    keys: Mapping[str, Key] | None = None,
+    keys: Mapping[str, AccessKeyRecord] | None = None,
 ) -> ClusterState:
     context = NodeContext(config, me.name, store or MemoryStore(), random.Random(1))
     return ClusterState(context, me, founders, keys)

@@ -51,7 +51,7 @@ from dynamo.core.cluster.access import list_keys
 from dynamo.core.cluster.buckets import bucket_report, list_buckets, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
@@ -93,7 +93,7 @@ class Inspection:
         self._operations = context.component(Operations)
         self._relay = context.component(Relay)
         self._cluster = context.component(ClusterState)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)

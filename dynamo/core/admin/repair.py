@@ -25,7 +25,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.membership_ops import Refusal
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.scrub import Scrub
 
@@ -40,7 +40,7 @@ class Repair:
         self._me = context.name
         self._turn = context.turn
         self._replica = context.component(Replica)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._exchange = context.component(Exchange)
         self._scrub = context.component(Scrub)
         self._gaps = context.component(Gaps)

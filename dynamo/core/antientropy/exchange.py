@@ -38,7 +38,7 @@ from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.items import UNKNOWN
-from dynamo.core.cluster.ring import COPYING, Table
+from dynamo.core.cluster.ring import COPYING, OwnershipTable
 from dynamo.core.quorum import levels
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import gaining
@@ -58,7 +58,7 @@ class Exchange:
         self._me = context.name
         self._outbox = context.outbox
         self.stats = context.stats
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self.throttle = context.component(RepairThrottle)

@@ -31,7 +31,7 @@ from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, unequal
 from dynamo.core.values import dvv
@@ -127,7 +127,7 @@ class MerkleDiff:
         self._config = context.config
         self._outbox = context.outbox
         self.stats = context.stats
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._heard = heard
 

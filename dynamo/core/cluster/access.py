@@ -1,8 +1,8 @@
 """Authorization: access keys and the roles that they grant.
 
-Operators create, rotate and revoke access keys. Each is an item of the cluster state (`items.Key`)
-and spreads by gossip. `server.guard` authenticates connections; this module decides what an
-authenticated key may do.
+Operators create, rotate and revoke access keys. Each is an item of the cluster state
+(`items.AccessKeyRecord`) and spreads by gossip. `server.guard` authenticates connections; this
+module decides what an authenticated key may do.
 
     read      GET, SCAN, RANGE; STATUS of a data key, of top keys and of quarantined data
     write     PUT; includes read, because the response to a write contains its siblings
@@ -44,7 +44,7 @@ from dynamo.core.cluster.items import (
     ROLES,
     SCOPED,
     WRITE,
-    Key,
+    AccessKeyRecord,
 )
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
@@ -64,7 +64,7 @@ class Rights:
 
     __slots__ = ("_prefixes", "_roles", "key", "name", "shared")
 
-    def __init__(self, name: str, key: Key) -> None:
+    def __init__(self, name: str, key: AccessKeyRecord) -> None:
         self.name = name
         self.key = key
         self.shared = ANY_NODE in key.allow
@@ -181,7 +181,7 @@ def list_keys(cluster: ClusterState) -> list[reports.AccessKey]:
     return [key_report(name, key) for name, key in sorted(cluster.keys.items())]
 
 
-def key_report(name: str, key: Key) -> reports.AccessKey:
+def key_report(name: str, key: AccessKeyRecord) -> reports.AccessKey:
     """Return the report of one access key."""
     return {"name": name, "publics": list(key.publics), "allow": [list(x) for x in key.allow]}
 
@@ -215,12 +215,12 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         publics, allow = (), ()
     else:
         raise Refusal(f"unknown access key operation {action!r}")
-    key_item = Key(held.ver + 1 if held else 1, publics, allow)
+    key_item = AccessKeyRecord(held.ver + 1 if held else 1, publics, allow)
     cluster.change(f"k/{name}", key_item)
     return key_report(name, key_item)
 
 
-def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
+def _check_new(cluster: ClusterState, name: str, held: AccessKeyRecord | None) -> None:
     if held is not None and held.publics:
         raise Refusal(f"{name} already has an access key", f"dynamo keys rotate {name}")
     if held is None and len(cluster.keys) >= NODES_MAX:  # revoked keys are kept

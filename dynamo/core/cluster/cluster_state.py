@@ -56,13 +56,13 @@ from dynamo.core.cluster.items import (
     TASK_BYTES_MAX,
     TASKS_MAX,
     UNKNOWN,
+    AccessKeyRecord,
     Boot,
+    CollectionMark,
     DesiredStatus,
     Item,
-    Key,
-    Mark,
+    NodeRecord,
     Properties,
-    Record,
     Staged,
     Task,
     bucket_of,
@@ -75,7 +75,7 @@ from dynamo.core.cluster.ring import (
     STABLE,
     Member,
     Ownership,
-    Table,
+    OwnershipTable,
     legacy_owners,
 )
 
@@ -96,7 +96,7 @@ class ClusterState:
         context: NodeContext,
         me: Member,
         founders: Sequence[Member],
-        keys: Mapping[str, Key] | None = None,
+        keys: Mapping[str, AccessKeyRecord] | None = None,
     ) -> None:
         """`founders` are the initial members of a new ring, and empty for a joining node.
 
@@ -110,13 +110,13 @@ class ClusterState:
         self._initial_members = founders
         self.me = me
         self.name = me.name
-        self.records: dict[str, Record] = {}
+        self.records: dict[str, NodeRecord] = {}
         self.desired_statuses: dict[str, DesiredStatus] = {}
         self.staged: dict[str, Staged] = {}
-        self.keys: dict[str, Key] = {}
+        self.keys: dict[str, AccessKeyRecord] = {}
         self.keys_version = 0  # incremented when an access key is created, changed or revoked
         self.boots: dict[str, Boot] = {}
-        self.collected: dict[str, Mark] = {}  # by partition number
+        self.collected: dict[str, CollectionMark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
             "n": self.records,
@@ -144,7 +144,7 @@ class ClusterState:
         # `block_requests`.
         self.block_reasons: dict[str, str] = {}
         self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
-        self.table = Table((), config.n, config.partitions, [UNKNOWN] * config.partitions)
+        self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         self._unknown_partitions = config.partitions
         self._owned: Counter[str] = Counter()  # current and future partitions per node
         # Non-members that still own partitions, because an aborted join is not fully undone.
@@ -159,7 +159,7 @@ class ClusterState:
         self._initialize(founders, keys)
 
     def _initialize(
-        self, initial_members: Sequence[Member], keys: Mapping[str, Key] | None
+        self, initial_members: Sequence[Member], keys: Mapping[str, AccessKeyRecord] | None
     ) -> None:
         """Add the configured items that the store lacks."""
         if not self.keys:
@@ -195,9 +195,9 @@ class ClusterState:
         for member in initial_members:
             name, host, client_port, peer_port, zone, weight = member
             if name != self.name:
-                self._set("n/" + name, Record(0, host, client_port, peer_port, zone))
+                self._set("n/" + name, NodeRecord(0, host, client_port, peer_port, zone))
             self._set("w/" + name, DesiredStatus(1, IN, weight, 0))
-        first = Table(initial_members, self._config.n, self._config.partitions)
+        first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
         for partition, ownership in enumerate(first.ownerships):
             self._set(f"r/{partition}", ownership)
         self.changed_keys.clear()  # every initial member computes the same items
@@ -206,7 +206,7 @@ class ClusterState:
 
     def bootstrap(self, initial_members: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
-        first = Table(initial_members, self._config.n, self._config.partitions)
+        first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
         self.merge_all(
             [(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in initial_members]
         )
@@ -225,7 +225,7 @@ class ClusterState:
         known = self.records.get(self.name)
         # This disk's previous peer address, in the format of `gossip`; "" if there is none.
         self.previous_address = f"@{known.host}:{known.peer_port}" if known is not None else ""
-        mine = Record(0, self.me.host, self.me.client_port, self.me.peer_port, self.me.zone)
+        mine = NodeRecord(0, self.me.host, self.me.client_port, self.me.peer_port, self.me.zone)
         if known is None:
             self._set("n/" + self.name, mine._replace(incarnation=1))
         elif known[1:] != mine[1:]:
@@ -486,7 +486,7 @@ class ClusterState:
         taken = self.merge(key, item)
         assert taken, f"{key} must be newer than the stored item"
 
-    def _refute(self, claimed: Record) -> bool:
+    def _refute(self, claimed: NodeRecord) -> bool:
         mine = self.records[self.name]
         if claimed.incarnation < mine.incarnation or claimed == mine:
             return False

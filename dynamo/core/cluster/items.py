@@ -1,16 +1,16 @@
 """Cluster state items: their fields, validation and merge order.
 
-    key      type        content                                        ordered by
-    n/NAME   Record      identity and address; written by the node      incarnation
-    w/NAME   Wish        membership status; written by operators        generation, gone, ver
-    s/NAME   Staged      an uncommitted change to the node              ver
-    l/NAME   Life        latest boot (`rollback`); written by the node  number
-    t/NUMBER Task        a committed change                             state
-    r/ARC    Ownership   the current owners of a partition              (ver, phase, tie)
-    g/ARC    Goal        the target owners of a partition               (ver, tie)
-    c/ARC    Mark        the latest tombstone collection                number
-    k/NAME   Key         an access key and its grants                   ver, revoked
-    p/HEX    Properties  bucket properties                              ver
+    key        type             content                                        ordered by
+    n/NAME     NodeRecord       identity and address; written by the node      incarnation
+    w/NAME     DesiredStatus    membership status; written by operators        generation, gone, ver
+    s/NAME     Staged           an uncommitted change to the node              ver
+    l/NAME     Boot             latest boot (`rollback`); written by the node  number
+    t/NUMBER   Task             a committed change                             state
+    r/NUMBER   Ownership        the current owners of a partition              (ver, phase, tie)
+    g/NUMBER   Goal             the target owners of a partition               (ver, tie)
+    c/NUMBER   CollectionMark   the latest tombstone collection                number
+    k/NAME     AccessKeyRecord  an access key and its grants                   ver, revoked
+    p/HEX      Properties       bucket properties                              ver
 
 Bucket names are arbitrary bytes, so they are hex-encoded. `paxos` stores its state next to the
 items, under the prefix b/.
@@ -63,7 +63,7 @@ RUNNING, ABORTED = range(2)  # Task.state
 EPOCH_BITS = 8  # the low bits of Boot.number count boots that peers may not have heard of
 CONTESTED = 1 << IDENT_BITS  # Boot.ident: two different boots had this number
 
-# Roles in Key.allow. The first three can be limited to a bucket or key prefix.
+# Roles in AccessKeyRecord.allow. The first three can be limited to a bucket or key prefix.
 READ, WRITE, DELETE, ADMIN, METRICS, NODE = "read", "write", "delete", "admin", "metrics", "node"
 SCOPED = (READ, WRITE, DELETE)
 ROLES = (*SCOPED, ADMIN, METRICS, NODE)
@@ -73,7 +73,7 @@ GRANTS_MAX = 64
 SIBLINGS, NEWEST = range(2)  # Properties.conflicts
 
 
-class Record(NamedTuple):
+class NodeRecord(NamedTuple):
     """A node's identity and address, as published by the node."""
 
     incarnation: int
@@ -122,7 +122,7 @@ class Boot(NamedTuple):
     ident: int
 
 
-class Mark(NamedTuple):
+class CollectionMark(NamedTuple):
     """The latest sweep that purged a partition's tombstones; see `marks`."""
 
     number: int
@@ -145,7 +145,7 @@ class Goal(NamedTuple):
     owners: tuple[str, ...]
 
 
-class Key(NamedTuple):
+class AccessKeyRecord(NamedTuple):
     """The access key of a node or client.
 
     `publics` lists public keys, newest first: two during rotation and none after revocation.
@@ -181,10 +181,10 @@ def bucket_of(key: str) -> int:
     return OTHERS + mmh3.hash(key, signed=False) % OTHER_BUCKETS
 
 
-class Kind(NamedTuple):
+class ItemKind(NamedTuple):
     """How items of one kind are read and ordered."""
 
-    made: Any  # the parsed type
+    item_type: Any  # the parsed type
     read: Callable[[Item], Any]
     order: Callable[[Any], Any]
     counter: Callable[[Any], int]
@@ -196,7 +196,7 @@ class Kind(NamedTuple):
         The default of a new field must be its lowest value, so that the newer node's item wins when
         two items differ only in that field.
         """
-        return self.read(tuple(item)[: len(self.made._fields)])
+        return self.read(tuple(item)[: len(self.item_type._fields)])
 
 
 def _int(value: Any, least: int = 0, most: int = COUNTER_MAX) -> int:
@@ -220,10 +220,10 @@ def _names(value: Any) -> tuple[str, ...]:
     return names
 
 
-def _record(item: Item) -> Record:
+def _record(item: Item) -> NodeRecord:
     incarnation, host, client_port, peer_port, zone = item
     ports = _int(client_port, 1, 65_535), _int(peer_port, 1, 65_535)
-    return Record(_int(incarnation), _text(host), *ports, _text(zone, 64))
+    return NodeRecord(_int(incarnation), _text(host), *ports, _text(zone, 64))
 
 
 def _desired_status(item: Item) -> DesiredStatus:
@@ -294,12 +294,12 @@ def _goal(item: Item) -> Goal:
     return goal
 
 
-def _mark(item: Item) -> Mark:
+def _mark(item: Item) -> CollectionMark:
     (number,) = item
-    return Mark(_int(number, 1))
+    return CollectionMark(_int(number, 1))
 
 
-def _key(item: Item) -> Key:
+def _key(item: Item) -> AccessKeyRecord:
     ver, publics, allow = item
     publics = tuple(_text(public, PUBLIC_CHARS) for public in publics)
     grants = tuple((_text(role), _text(b), _text(prefix)) for role, b, prefix in allow)
@@ -307,7 +307,7 @@ def _key(item: Item) -> Key:
         raise ValueError("no public keys")
     if len(grants) > GRANTS_MAX or any(role not in ROLES for role, _, _ in grants):
         raise ValueError("no roles, or too many")
-    return Key(_int(ver, 1), publics, grants)
+    return AccessKeyRecord(_int(ver, 1), publics, grants)
 
 
 def _properties(item: Item) -> Properties:
@@ -326,21 +326,25 @@ def _nothing(item: Any) -> int:
     return 0
 
 
-KINDS: dict[str, Kind] = {
-    "n": Kind(Record, _record, lambda x: x, lambda x: x.incarnation),
-    "w": Kind(
+KINDS: dict[str, ItemKind] = {
+    "n": ItemKind(NodeRecord, _record, lambda x: x, lambda x: x.incarnation),
+    "w": ItemKind(
         DesiredStatus,
         _desired_status,
         lambda x: (x.generation, x.status >= LEFT, x),
         lambda x: x.ver,
     ),
-    "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
-    "l": Kind(Boot, _boot, lambda x: x, lambda x: x.number >> EPOCH_BITS),
-    "t": Kind(Task, _task, lambda x: x, _nothing),
-    "r": Kind(Ownership, parse_ownership, lambda x: x[:3], lambda x: x.round, per_partition=True),
+    "s": ItemKind(Staged, _staged, lambda x: x, lambda x: x.ver),
+    "l": ItemKind(Boot, _boot, lambda x: x, lambda x: x.number >> EPOCH_BITS),
+    "t": ItemKind(Task, _task, lambda x: x, _nothing),
+    "r": ItemKind(
+        Ownership, parse_ownership, lambda x: x[:3], lambda x: x.round, per_partition=True
+    ),
     # If both sides of a network partition change a key, a revocation wins.
-    "k": Kind(Key, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
-    "p": Kind(Properties, _properties, lambda x: x, lambda x: x.ver),
-    "g": Kind(Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, per_partition=True),
-    "c": Kind(Mark, _mark, lambda x: x, lambda x: x.number, per_partition=True),
+    "k": ItemKind(AccessKeyRecord, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
+    "p": ItemKind(Properties, _properties, lambda x: x, lambda x: x.ver),
+    "g": ItemKind(
+        Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, per_partition=True
+    ),
+    "c": ItemKind(CollectionMark, _mark, lambda x: x, lambda x: x.number, per_partition=True),
 }

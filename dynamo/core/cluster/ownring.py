@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.cluster import fixed_settings, lineage
-from dynamo.core.cluster.items import IN, KINDS, LEAVING, DesiredStatus, Record
+from dynamo.core.cluster.items import IN, KINDS, LEAVING, DesiredStatus, NodeRecord
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
@@ -45,7 +45,7 @@ def detach(
     changes |= {key: None for key in (lineage.KEY, fixed_settings.KEY) if key in rows}
     for name, host, client_port, peer_port, zone, weight in members:
         if name != me:  # each node writes its own record
-            record = Record(0, host, client_port, peer_port, zone)
+            record = NodeRecord(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
         changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0))
     return changes

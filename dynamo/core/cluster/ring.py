@@ -180,7 +180,7 @@ def legacy_owners(
     return planner.plan([()] * partitions, {m.name: (m.zone, m.weight) for m in initial_members}, n)
 
 
-class Table:
+class OwnershipTable:
     """The ownership table: all records, with constant-time lookups for requests.
 
     `members` are the current members. Any other node named in a record, such as one that was

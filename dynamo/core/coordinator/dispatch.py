@@ -18,7 +18,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import GROUPS, SINCE
-from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Table
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, OwnershipTable
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import CrdtPacer
 from dynamo.core.coordinator.reads import Reads
@@ -41,7 +41,7 @@ class Dispatch:
         self._routing = context.component(Routing)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._gossip = context.component(Gossip)
         self._writes = context.component(Writes)
         self._reads = context.component(Reads)

@@ -31,7 +31,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, parse_ownership
-from dynamo.core.cluster.ring import Ownership, Table
+from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 
@@ -47,7 +47,7 @@ class EpochCheck:
         self._cluster = context.component(ClusterState)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
 
     def on_refused(self, sender: str, message: m.Refused, sent_at_ms: int) -> None:
         """Adopt the peer's ownership record or send it ours, then retry."""

@@ -50,7 +50,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import PutOperation
@@ -79,7 +79,7 @@ class Fanout:
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
         self._visibility = context.component(Visibility)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self.copy = context.component(LocalCopy)
 
     def begin(self, op: PutOperation) -> None:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from dynamo.core.base.messages import BLIND
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -28,7 +28,7 @@ class LocalCopy:
         self._me = context.name
         self._turn = context.turn
         self._replica = context.component(Replica)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self.hints = context.component(Hints)
 
     def obj(self, storage_key: bytes, is_owner: bool) -> bytes:

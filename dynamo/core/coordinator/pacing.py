@@ -26,7 +26,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
@@ -70,7 +70,7 @@ class CrdtPacer:
         self._me = context.name
         self._turn = context.turn
         self._stats = context.stats
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._detector = context.component(FailureDetector)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)

@@ -19,7 +19,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import group_pages
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.group_pages import GroupPages, KeyPage
@@ -75,7 +75,7 @@ class Ranges:
         self._replies = context.component(Replies)
         self._dispatch = context.component(Dispatch)
         self._pages = context.component(GroupPages)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
 
     def on_range(self, client: bytes, request: m.Range, sent_at_ms: int) -> None:
         """Start a listing, or reject it."""

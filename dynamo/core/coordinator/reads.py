@@ -37,7 +37,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
@@ -154,7 +154,7 @@ class Reads:
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
         self._visibility = context.component(Visibility)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._forwarding = context.component(Forwarding)
         self._copy = context.component(LocalCopy)
         self._serving = context.component(Serving)

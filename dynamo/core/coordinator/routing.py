@@ -8,7 +8,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.requests import Rejected
 
 
@@ -19,7 +19,7 @@ class Routing:
         self.me = context.name
         self._outbox = context.outbox
         self._stats = context.stats
-        self.table = context.component(Table)
+        self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
 
     def unknown_ownership(self) -> Rejected:

@@ -35,7 +35,7 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import RELAYS_MAX as RELAYS_MAX
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.visibility import Visibility
@@ -66,7 +66,7 @@ class Scanning:
         self._replica = context.component(Replica)
         self._relay = context.component(Relay)
         self._visibility = context.component(Visibility)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._hints = context.component(Hints)
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
         self._relay.handlers[m.Scan] = self.on_scan

@@ -30,7 +30,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, response_values
@@ -57,7 +57,7 @@ class Serving:
         self._routing = context.component(Routing)
         self._replies = context.component(Replies)
         self._visibility = context.component(Visibility)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self.copy = context.component(LocalCopy)
 
     def on_replicate(self, sender: str, message: m.Replicate, sent_at_ms: int) -> None:

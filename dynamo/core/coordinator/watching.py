@@ -18,7 +18,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.waiters import TICK_MS, Waiters
 from dynamo.core.rows.replica import Replica
@@ -31,7 +31,7 @@ class Watching:
         self._config = context.config
         self._turn = context.turn
         self._cluster = context.component(ClusterState)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._replies = context.component(Replies)
         self.waiters = Waiters(context.request_id_base, self._send)

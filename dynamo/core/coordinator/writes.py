@@ -63,7 +63,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Ownership, Table
+from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -114,7 +114,7 @@ class Writes:
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
         self._visibility = context.component(Visibility)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._forwarding = context.component(Forwarding)
         self._copy = context.component(LocalCopy)
         self._fanout = context.component(Fanout)

@@ -42,7 +42,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hints import Hints, with_hint_target
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
@@ -73,7 +73,7 @@ class HintDelivery:
         self._outbox = context.outbox
         self.stats = context.stats
         self._cluster = context.component(ClusterState)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._hints = context.component(Hints)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)

@@ -28,7 +28,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.ring import Table
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
@@ -51,7 +51,7 @@ class Hints:
         self._store = context.store
         self.events = context.events
         self.stats = context.stats
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.pending: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes

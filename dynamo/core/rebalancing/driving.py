@@ -22,7 +22,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, Table
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, OwnershipTable
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import (
@@ -124,7 +124,7 @@ class Driver:
         self._outbox = context.outbox
         self.stats = context.stats
         self._cluster = context.component(ClusterState)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._exchange = context.component(Exchange)
         self._elector = context.component(Acceptor)

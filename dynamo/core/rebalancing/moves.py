@@ -32,7 +32,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import is_at_goal
-from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, Table
+from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, OwnershipTable
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import NO, UNSYNCED
@@ -51,7 +51,7 @@ class Moves:
         self._config = context.config
         self._me = context.name
         self._cluster = context.component(ClusterState)
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._detector = context.component(FailureDetector)
         self._exchange = context.component(Exchange)
         self.driver = Driver(context)

@@ -25,7 +25,7 @@ from typing import Any
 
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.cluster.ring import Ownership, Table
+from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
@@ -39,7 +39,7 @@ class SyncStatus:
         self._config = context.config
         self._me = context.name
         self.stats = context.stats
-        self._table = context.component(Table)
+        self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._ballots = context.component(Ballots)
         # Unsynced partition -> the replicas it has synced with so far -> whether each was synced.

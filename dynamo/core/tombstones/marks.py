@@ -5,7 +5,7 @@ were purged. Replicating them would undo the deletes. Each collection is therefo
 *mark*:
 
     SWEEP   carries a mark above all earlier ones, which each node persists before responding
-    BURY    replicas record the first of the two sweeps' marks as `c/ARC`, along with the purge
+    BURY    replicas record the first of the two sweeps' marks as `c/PARTITION`, with the purge
 
 Invariant
   Y5  A node that missed a sweep that led to a purge does not serve, push or offer its existing rows

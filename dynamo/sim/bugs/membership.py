@@ -6,7 +6,7 @@ from dynamo.core.cluster import access
 from dynamo.core.cluster.access import Access
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import IN, LEFT, Record
+from dynamo.core.cluster.items import IN, LEFT, NodeRecord
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
@@ -74,7 +74,7 @@ def incarnation_from_the_clock(patcher: Patcher) -> None:
 
     def introduced(self: ClusterState) -> None:
         me = self.me
-        record = Record(at_ms[0], me.host, me.client_port, me.peer_port, me.zone)
+        record = NodeRecord(at_ms[0], me.host, me.client_port, me.peer_port, me.zone)
         if self.name not in self.records:
             introduce(self)
         self._set("n/" + self.name, record)

@@ -25,7 +25,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import IN, RUNNING, DesiredStatus, Goal, Record, Task
+from dynamo.core.cluster.items import IN, RUNNING, DesiredStatus, Goal, NodeRecord, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Member, advanced, proposal
 
@@ -144,7 +144,7 @@ class GossipCluster:
     def _founded(self, founders: list[Member]) -> ClusterState:
         cluster = self._new_state(founders[0], founders)
         for name, host, client_port, peer_port, zone, _ in founders[1:]:
-            cluster.merge("n/" + name, Record(1, host, client_port, peer_port, zone))
+            cluster.merge("n/" + name, NodeRecord(1, host, client_port, peer_port, zone))
         cluster.confirm()
         cluster.changed_keys.clear()
         cluster.changed_partitions.clear()

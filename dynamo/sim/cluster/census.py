@@ -21,8 +21,8 @@ from dynamo.core.cluster.items import (
     OUT,
     PUBLIC_CHARS,
     REMOVED,
+    AccessKeyRecord,
     DesiredStatus,
-    Key,
 )
 from dynamo.core.node import ClusterIdentity, Node
 
@@ -36,10 +36,10 @@ def public(of: str) -> str:
     return of.ljust(PUBLIC_CHARS, ".")
 
 
-def keys_of(names: list[str]) -> dict[str, Key]:
+def keys_of(names: list[str]) -> dict[str, AccessKeyRecord]:
     """Return a ring's initial access keys: one for each node, and an admin key."""
-    found = {name: Key(1, (public(name),), (("node", "", ""),)) for name in names}
-    return found | {ADMIN_NAME: Key(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
+    found = {name: AccessKeyRecord(1, (public(name),), (("node", "", ""),)) for name in names}
+    return found | {ADMIN_NAME: AccessKeyRecord(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
 
 
 class Census:
@@ -57,7 +57,7 @@ class Census:
         for name in names:
             self.enlist(name)
         self.founders = tuple(self.members)
-        self.table = ring.Table(self.members, config.n, config.partitions)
+        self.table = ring.OwnershipTable(self.members, config.n, config.partitions)
         self.first = [
             ownership.current for ownership in self.table.ownerships
         ]  # the initial owners

@@ -31,7 +31,7 @@ from dynamo.core.cluster.items import (
     REMOVED,
     DesiredStatus,
     Goal,
-    Record,
+    NodeRecord,
 )
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
@@ -45,7 +45,7 @@ from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import change, commit, done, stage
 
-JOINER = Record(1, "127.0.0.1", 1, 2, "")
+JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
 
 
 def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:

@@ -11,7 +11,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ALL, CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, Record
+from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, NodeRecord
 from tests.support.manual_ring import ManualRing
 
 
@@ -192,7 +192,7 @@ def test_members_lists_nodes_of_every_status() -> None:
     hand.kill("n4")
     hand.run(600)
     cluster = hand.nodes["n1"].cluster
-    cluster.merge("n/n5", Record(3, "far", 7, 8, "z2"))
+    cluster.merge("n/n5", NodeRecord(3, "far", 7, 8, "z2"))
     cluster.merge("w/n6", DesiredStatus(2, REMOVED, 4, 0))
     tell(hand, "n1", "stage", verb="leave", node="n2")
     told = ask(hand, "n1", "members")
@@ -249,7 +249,7 @@ def test_the_table_shows_registers_and_goals() -> None:
 def test_task_shows_changes_progress_and_blockers() -> None:
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
-    cluster.merge("n/n5", Record(1, "far", 7, 8, ""))
+    cluster.merge("n/n5", NodeRecord(1, "far", 7, 8, ""))
     tell(hand, "n1", "stage", verb="join", node="n5")
     tell(hand, "n1", "stage", verb="leave", node="n2")
     task = commit(hand, "n1")
@@ -301,7 +301,7 @@ def test_tasks_report_aborted_and_superseded_states() -> None:
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     for name in ("n5", "n6"):
-        cluster.merge(f"n/{name}", Record(1, "far", 7, 8, ""))
+        cluster.merge(f"n/{name}", NodeRecord(1, "far", 7, 8, ""))
     tell(hand, "n1", "stage", verb="join", node="n5")
     first = commit(hand, "n1")
     tell(hand, "n1", "abort", task=first)

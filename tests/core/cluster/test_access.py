@@ -12,7 +12,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.access import Access, Rights, change_key, list_keys
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import NODE, REMOVED, DesiredStatus, Key
+from dynamo.core.cluster.items import NODE, REMOVED, AccessKeyRecord, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member, full_key
 from dynamo.storage.memory import MemoryStore
@@ -21,9 +21,9 @@ from tests.support.cluster_state import cluster_state
 FOUNDERS = [Member("n1", "10.0.0.1", 7001, 7101), Member("n2", "10.0.0.2", 7001, 7101)]
 A_NODE = ((NODE, "", ""),)
 FIRST = {
-    "n1": Key(1, ("1" * 40,), A_NODE),
-    "n2": Key(1, ("2" * 40,), A_NODE),
-    "admin": Key(1, ("a" * 40,), (("admin", "", ""),)),
+    "n1": AccessKeyRecord(1, ("1" * 40,), A_NODE),
+    "n2": AccessKeyRecord(1, ("2" * 40,), A_NODE),
+    "admin": AccessKeyRecord(1, ("a" * 40,), (("admin", "", ""),)),
 }
 
 
@@ -97,7 +97,7 @@ ALL_THERE_IS: dict[str, Message] = {
     ],
 )
 def test_grant_allows_only_its_own_requests(grant: tuple[str, str, str], may: str) -> None:
-    rights = Rights("someone", Key(1, ("x" * 40,), (grant,)))
+    rights = Rights("someone", AccessKeyRecord(1, ("x" * 40,), (grant,)))
     allowed = [name for name, message in ALL_THERE_IS.items() if not rights.missing_role(message)]
     assert sorted(allowed) == sorted(["ring", *filter(None, may.split(", "))])
 
@@ -112,7 +112,9 @@ def test_grant_allows_only_its_own_requests(grant: tuple[str, str, str], may: st
     ],
 )
 def test_a_granted_prefix_selects_groups_by_name(bucket, group, key, allowed) -> None:
-    rights = Rights("app", Key(1, ("x" * 40,), (("write", "shop", "cart:"), ("metrics", "", ""))))
+    rights = Rights(
+        "app", AccessKeyRecord(1, ("x" * 40,), (("write", "shop", "cart:"), ("metrics", "", "")))
+    )
     head = groups.prefix(bucket, group)
     full = head + sort_keys.encode(key)
     for request in (
@@ -131,7 +133,7 @@ def test_a_granted_prefix_selects_groups_by_name(bucket, group, key, allowed) ->
 
 
 def test_a_truncated_group_prefix_does_not_reach_a_bucket_with_a_longer_name() -> None:
-    rights = Rights("app", Key(1, ("x" * 40,), (("read", "shop", ""),)))
+    rights = Rights("app", AccessKeyRecord(1, ("x" * 40,), (("read", "shop", ""),)))
     head = groups.prefix(b"shops", b"ada")
     for length in range(len(head) + 1):
         assert rights.missing_role(scan(head[:length])) == "read"
@@ -141,7 +143,7 @@ def test_a_truncated_group_prefix_does_not_reach_a_bucket_with_a_longer_name() -
 def test_every_client_request_type_is_subject_to_authorization() -> None:
     """A2: a new request type requires the admin role by default."""
     assert {type(message) for message in ALL_THERE_IS.values()} == m.FROM_CLIENT
-    nobody = Rights("nobody", Key(1, ("x" * 40,), ()))
+    nobody = Rights("nobody", AccessKeyRecord(1, ("x" * 40,), ()))
     assert [name for name, x in ALL_THERE_IS.items() if not nobody.missing_role(x)] == ["ring"]
 
 

@@ -15,13 +15,13 @@ from dynamo.core.cluster.items import (
     LEAVING,
     NODE,
     REMOVED,
+    AccessKeyRecord,
     Boot,
+    CollectionMark,
     DesiredStatus,
     Goal,
-    Key,
-    Mark,
+    NodeRecord,
     Properties,
-    Record,
     Staged,
     Task,
 )
@@ -37,7 +37,7 @@ NEW = [Member(f"n{at}", "10.0.9.9", 8000 + at, 8100 + at, "west", at) for at in 
 
 def cluster(store: Any, members: list[Member], names: str) -> ClusterState:
     """Return n1's cluster state, with an initial public key made from `names`."""
-    keys = {"n1": Key(1, (names * 40,), ((NODE, "", ""),))}
+    keys = {"n1": AccessKeyRecord(1, (names * 40,), ((NODE, "", ""),))}
     config = Config(partitions=PARTITIONS)
     return cluster_state(config, members[0], members, store, keys)
 
@@ -50,16 +50,16 @@ def store() -> MemoryStore:
     known.confirm()
     goal = ("n3", "n2", "n1")
     for key, item in {
-        "n/n2": Record(7, "10.0.0.2", 7002, 7102, ""),
-        "n/n4": Record(1, "10.0.0.4", 7004, 7104, ""),
+        "n/n2": NodeRecord(7, "10.0.0.2", 7002, 7102, ""),
+        "n/n4": NodeRecord(1, "10.0.0.4", 7004, 7104, ""),
         "w/n3": DesiredStatus(2, LEAVING, 1, 0),
         "w/n4": DesiredStatus(2, REMOVED, 1, 0),
         "s/n2": Staged(1, "leave", ()),
         "l/n2": Boot(900, 5),
-        "k/shop": Key(1, ("s" * 40,), (("write", "", ""),)),
+        "k/shop": AccessKeyRecord(1, ("s" * 40,), (("write", "", ""),)),
         "t/9": Task(0, 1, (("leave", "n3"),), ()),
         "g/3": Goal(9 << 16, tie_of(goal, ()), goal),
-        "c/5": Mark(12),
+        "c/5": CollectionMark(12),
         "p/6162": Properties(1, ttl_ms=5),
     }.items():
         known.change(key, item)

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.ring import Member, Ownership, Table
+from dynamo.core.cluster.ring import Member, Ownership, OwnershipTable
 
 
 def members(count: int) -> list[Member]:
@@ -45,23 +45,23 @@ def test_keys_spread_evenly_over_partitions():
 def test_every_node_computes_the_same_table_from_members_in_any_order(count):
     """Invariants R1 and R2."""
     some = members(count)
-    table = Table(some, 3, 64)
+    table = OwnershipTable(some, 3, 64)
     table.check()
     random.Random(1).shuffle(some)
-    assert Table(some, 3, 64).ownerships == table.ownerships
+    assert OwnershipTable(some, 3, 64).ownerships == table.ownerships
     assert len(table.owners(0)) == min(3, count)
 
 
 def test_fallbacks_are_the_usable_non_replica_nodes():
     """Dynamo §4.6: continue clockwise around the ring, skipping repeated nodes."""
-    table = Table(members(7), 3, 64)
+    table = OwnershipTable(members(7), 3, 64)
     for partition in range(64):
         owners = table.owners(partition)
         found = table.fallbacks(partition, lambda name: True)
         assert sorted([*found, *owners]) == [f"n{i}" for i in range(7)]
         usable = table.fallbacks(partition, found[0].__ne__)
         assert usable == found[1:]
-    assert Table(members(3), 3, 64).fallbacks(0, lambda name: True) == []
+    assert OwnershipTable(members(3), 3, 64).fallbacks(0, lambda name: True) == []
     assert (
         len({tuple(table.fallbacks(partition, lambda name: True)) for partition in range(64)}) > 8
     )
@@ -69,7 +69,7 @@ def test_fallbacks_are_the_usable_non_replica_nodes():
 
 def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
-    table = Table(members(4), 3, 8)
+    table = OwnershipTable(members(4), 3, 8)
     old = table.ownerships[5]
     new = Ownership(2, 1, 9, old.current, ("n0", "n1", "n3"))
     assert table.adopt(5, new)
@@ -80,7 +80,7 @@ def test_ownership_register_never_goes_backwards():
 
 
 def test_clients_can_read_the_packed_owners():
-    table = Table(members(5), 3, 16)
+    table = OwnershipTable(members(5), 3, 16)
     names, packed = table.packed_owners()
     at = 0
     for partition in range(16):

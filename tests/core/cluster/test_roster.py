@@ -12,7 +12,7 @@ from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.cluster import items as it
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import DUPLICATE_CLAIMS, ClusterState
-from dynamo.core.cluster.items import DesiredStatus, Goal, Record, Staged, Task
+from dynamo.core.cluster.items import DesiredStatus, Goal, NodeRecord, Staged, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
@@ -56,7 +56,7 @@ statuses = st.integers(it.OUT, it.REMOVED)
 texts = st.text("abc", max_size=3)
 ITEM = {
     "n": st.builds(
-        Record,
+        NodeRecord,
         st.integers(0, 5),
         st.sampled_from(["a", "b"]),
         st.integers(1, 3),
@@ -70,7 +70,7 @@ ITEM = {
     ),
     "r": ownerships(),
     "k": st.builds(
-        it.Key,
+        it.AccessKeyRecord,
         counters,
         st.lists(st.sampled_from(["a" * 40, "b" * 40]), max_size=2).map(tuple),
         st.sampled_from([(), (("read", "", ""),), (("write", "shop", "x"), ("admin", "", ""))]),
@@ -357,9 +357,9 @@ def test_node_on_an_old_disk_supersedes_its_former_incarnations():
     cluster(store=store)
     store.commit()
     moved = cluster(store=store, me=ME._replace(host="10.0.0.9"))
-    assert moved.records["n1"] == Record(2, "10.0.0.9", 7000, 7001, "")
-    moved.merge("n/n1", Record(9, "10.0.0.5", 7000, 7001, ""))
-    assert moved.records["n1"] == Record(10, "10.0.0.9", 7000, 7001, "")
+    assert moved.records["n1"] == NodeRecord(2, "10.0.0.9", 7000, 7001, "")
+    moved.merge("n/n1", NodeRecord(9, "10.0.0.5", 7000, 7001, ""))
+    assert moved.records["n1"] == NodeRecord(10, "10.0.0.9", 7000, 7001, "")
 
 
 def test_unchanged_restart_keeps_the_incarnation():
