@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from dynamo.core.admin.changes import Changes
+from dynamo.core.admin.changes import ChangeHandler
 from dynamo.core.admin.inspection import Inspection
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
@@ -85,7 +85,7 @@ class Components(Protocol):
     """The components of a node that handle messages."""
 
     bootstrap: Bootstrap
-    changes: Changes
+    changes: ChangeHandler
     deletions: Deletions
     detector: FailureDetector
     dispatch: Dispatch

@@ -16,7 +16,8 @@
     RowHandover, Returning rows left on former replicas and removed nodes
     TombstoneGC            garbage collection
     Scrub, Gaps            corruption and lost rows
-    Changes, Inspection    operator commands and queries
+    ChangeHandler          operator commands
+    Inspection             status queries
 
 The commit-then-send order is implemented only here, so the server and the simulator share it.
 
@@ -43,9 +44,9 @@ from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from dynamo.core.admin.changes import Changes, Handlers
-from dynamo.core.admin.inspection import Inspection, Views
-from dynamo.core.admin.repair import Repair
+from dynamo.core.admin.changes import ChangeHandler, Handlers
+from dynamo.core.admin.inspection import Inspection, StatusCallbacks
+from dynamo.core.admin.repair import RepairControl
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.antientropy.gaps import Gaps
@@ -224,10 +225,10 @@ class Node:
         """Create the administrative components, and the list of background timers."""
         self.replica.begin_step(context.started_ms)
         self.gaps = context.add(Gaps(context))
-        repair = context.add(Repair(context))
+        repair = context.add(RepairControl(context))
         handlers: Handlers = {"repair": repair.change, "aside": self.quarantined_keys.change}
-        self.changes = context.add(Changes(context, handlers))
-        views = Views(
+        self.changes = context.add(ChangeHandler(context, handlers))
+        views = StatusCallbacks(
             identity=self._identity,
             gossip=self.gossip.report,
             repair=repair.view,
@@ -235,7 +236,7 @@ class Node:
             deleted=self.tombstone_gc.view,
             deleted_key=self.tombstone_gc.key,
             quarantined_keys=self.quarantined_keys.page,
-            movers=(self.moves.view, self.row_handover.view),
+            transfer_views=(self.moves.view, self.row_handover.view),
             rate=self.moves.rate_bytes_per_s,
         )
         self.inspection = context.add(Inspection(context, ring_name, views))

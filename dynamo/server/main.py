@@ -163,7 +163,7 @@ def _run(
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
     timing = Timing(settings.config.timeout_ms_max)
     figures = NodeMetrics(settings, node, timing)
-    node.inspection.answers["metrics"] = figures.report
+    node.inspection.handlers["metrics"] = figures.report
     if scrapes is not None:
         watch[scrapes.descriptor] = lambda: scrapes.answer(figures.report())
 
@@ -218,7 +218,7 @@ def _loop(
         store, lambda: Volume(replica.net_bytes + sum(node.hints.sizes().values()), replica.keys)
     )
     usage = Usage(node.cluster, store, replica, node.visibility)
-    node.inspection.answers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
+    node.inspection.handlers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
     node.inspection.queries |= {
         "usage": usage.buckets,
         "top": usage.top,
@@ -266,7 +266,7 @@ def _make_node(settings: Settings, store: Store) -> Node:
         "sole_founder": initial == [settings.name],
         "ignored_settings": fixed_settings.ignored(settings.config, config),
     }
-    node.inspection.door = settings.door
+    node.inspection.auth_mode = settings.door
     return node
 
 

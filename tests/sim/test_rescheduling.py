@@ -43,7 +43,7 @@ def change(world: Scheduler, what: str, **body: Any) -> dict[str, Any]:
 def commit(world: Scheduler, verb: str, node: str, **flags: bool) -> None:
     assert change(world, "stage", verb=verb, node=node, **flags).get("error") is None
     assert "task" in change(world, "commit", plan=change(world, "plan")["plan"])
-    tasks: Any = world.nodes["a"].inspection.answers["tasks"]
+    tasks: Any = world.nodes["a"].inspection.handlers["tasks"]
     assert world.run(PATIENCE_MS, lambda: tasks()["tasks"][0]["state"] == "done")
 
 
@@ -192,7 +192,7 @@ def test_writes_do_not_make_nodes_appear_to_disagree_on_the_ring() -> None:
     for number in range(3):
         assert put(world, "a", f"k{number}")
         world.run(8_000)
-    views: Any = {pod: node.inspection.answers["members"]() for pod, node in world.nodes.items()}
+    views: Any = {pod: node.inspection.handlers["members"]() for pod, node in world.nodes.items()}
     assert views["a"]["hash"] != views["c"]["hash"], "node a has raised its boot number"
     assert views["a"]["stable_hash"] == views["c"]["stable_hash"]
 

@@ -33,7 +33,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo.core.admin.preview import Preview, Sample
+from dynamo.core.admin.preview import Preview, SizeSample
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
@@ -98,7 +98,7 @@ Body = dict[str, Any]
 Handlers = dict[str, Callable[[Body], object]]
 
 
-class Changes:
+class ChangeHandler:
     """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
     def __init__(self, context: NodeContext, verbs: Handlers) -> None:
@@ -133,15 +133,15 @@ class Changes:
     def on_change(self, client: Any, message: m.Change, sent_at_ms: int) -> None:
         """Apply a change and reply with its result, or with the reason for refusing it."""
         try:
-            ok, answer = 1, self._answer(message.verb, message.body)
+            ok, reply = 1, self._dispatch(message.verb, message.body)
         except Refusal as refusal:
-            ok, answer = 0, {"error": refusal.error, "try": refusal.advice}
+            ok, reply = 0, {"error": refusal.error, "try": refusal.advice}
         outbox = self._outbox
-        outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(answer))))
+        outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(reply))))
 
-    def _answer(self, command: str, body: bytes) -> object:
+    def _dispatch(self, command: str, body: bytes) -> object:
         try:
-            said = msgspec.json.decode(body or b"{}", type=dict[str, Any])
+            arguments = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         except (ValueError, TypeError, RecursionError) as error:
             raise Refusal(f"invalid request body: {error}") from None
         handler = self.handlers.get(command)
@@ -152,7 +152,7 @@ class Changes:
         closed = self._cluster.closed
         if closed and command not in ("drain", "aside") and not self._cluster.draining:
             raise Refusal(closed[1])
-        return handler(said)
+        return handler(arguments)
 
     def state(self, name: str) -> str:
         """Return the failure detector's state for a node, or "unknown" if it is not monitored."""
@@ -178,13 +178,13 @@ class Changes:
         waiting = [node for node, item in sorted(self._cluster.staged.items()) if item.kind]
         if name and name not in waiting:
             raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
-        self._forget([name] if name else waiting)
+        self._unstage([name] if name else waiting)
         return self._all_staged()
 
     def _all_staged(self) -> reports.Staged:
         return {"staged": [op.report() for op in staged_ops(self._cluster)[0]]}
 
-    def _forget(self, nodes: Iterable[str]) -> None:
+    def _unstage(self, nodes: Iterable[str]) -> None:
         for node in nodes:
             self._put_staged(node, "", ())
 
@@ -217,9 +217,9 @@ class Changes:
     def _plan(self, body: Body) -> reports.Plan:
         ops, stale, decision = self._decision()
         preview = Preview(self._cluster, self._config, decision, ops, self.state, self._sample())
-        return preview.told(stale)
+        return preview.report(stale)
 
-    def _sample(self) -> Sample:
+    def _sample(self) -> SizeSample:
         replica = self._replica
         partitions = len(self._cluster.table.partitions_of(self._cluster.name))
         held = list(replica.trees.roots())
@@ -230,7 +230,7 @@ class Changes:
             ):
                 rows += 1
                 size += len(record)
-        return Sample(partitions, replica.keys / max(1, partitions), size / max(1, rows))
+        return SizeSample(partitions, replica.keys / max(1, partitions), size / max(1, rows))
 
     def _commit(self, body: Body) -> reports.Committed:
         ops, _, decision = self._decision()
@@ -242,19 +242,19 @@ class Changes:
         for op in ops:
             check_op(op, self._cluster, self.state)
         entries = [op.entry for op in ops] or [(REBALANCE,)]
-        number = self._carry_out(decision, entries)
-        self._forget([node for node, item in sorted(self._cluster.staged.items()) if item.kind])
-        return self._told(number, decision)
+        number = self._record_decision(decision, entries)
+        self._unstage([node for node, item in sorted(self._cluster.staged.items()) if item.kind])
+        return self._commit_report(number, decision)
 
     @staticmethod
-    def _told(number: int, decision: Decision) -> reports.Committed:
+    def _commit_report(number: int, decision: Decision) -> reports.Committed:
         return {
             "task": task_id(number),
             "arcs": len(decision.partition_ids),
             "moves": decision.moves,
         }
 
-    def _carry_out(
+    def _record_decision(
         self, decision: Decision, entries: list[tuple[str, ...]], over: Iterable[int] = ()
     ) -> int:
         """Record a decision atomically and return its task number."""
@@ -306,32 +306,36 @@ class Changes:
                 ),
                 advice,
             )
-        undone, kept = self._undone(task)
+        undone, kept = self._previous_statuses(task)
         if not undone:
             why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
             raise Refusal(f"{name} cannot be rolled back{why}")
         decision = restore(self._cluster, self._config, undone)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
-        undo = self._carry_out(decision, [(ABORT, name)])
-        return self._told(undo, decision) | {"task": name, "undo": task_id(undo), "kept": kept}
+        undo = self._record_decision(decision, [(ABORT, name)])
+        return self._commit_report(undo, decision) | {
+            "task": name,
+            "undo": task_id(undo),
+            "kept": kept,
+        }
 
-    def _undone(self, task: Task) -> tuple[dict[str, DesiredStatus], list[str]]:
+    def _previous_statuses(self, task: Task) -> tuple[dict[str, DesiredStatus], list[str]]:
         """Return the desired statuses from before a task, and why some cannot be restored.
 
         A node that has been changed again since the task is left alone.
         """
         cluster = self._cluster
         ops = [op for op in map(op_of, task.entries) if op is not None]
-        made = statuses_after(ops, cluster)
+        written = statuses_after(ops, cluster)
         undone: dict[str, DesiredStatus] = {}
         kept: list[str] = []
         for name, status, weight in task.before:
-            held, meant = cluster.desired_statuses.get(name), made.get(name)
-            if held is None or meant is None:
+            held, expected = cluster.desired_statuses.get(name), written.get(name)
+            if held is None or expected is None:
                 continue
             if cluster.has_departed(name):
                 kept.append(f"{name} is out of the ring, and can rejoin only with an empty disk")
-            elif (held.status, held.weight) != (meant.status, meant.weight):
+            elif (held.status, held.weight) != (expected.status, expected.weight):
                 kept.append(f"{name} has been changed again since then")
             else:
                 undone[name] = held.changed(status, weight)
@@ -346,8 +350,8 @@ class Changes:
         for op in ops:
             check_op(op, self._cluster, self.state)
         decision = decide(self._cluster, self._config, ops)
-        again = self._carry_out(decision, [op.entry for op in ops])
-        return self._told(again, decision) | {"resumes": name}
+        again = self._record_decision(decision, [op.entry for op in ops])
+        return self._commit_report(again, decision) | {"resumes": name}
 
     # --- stopping one node ------------------------------------------------------------------------
 
@@ -363,14 +367,14 @@ class Changes:
         }
 
     def _key(self, body: Body) -> reports.AccessKey:
-        answer = change_key(self._cluster, body)
+        reply = change_key(self._cluster, body)
         self._cluster.turn.sync = True
-        return answer
+        return reply
 
     def _bucket(self, body: Body) -> reports.Bucket:
-        answer = change_bucket(self._cluster, self._config.n, body)
+        reply = change_bucket(self._cluster, self._config.n, body)
         self._cluster.turn.sync = True
-        return answer
+        return reply
 
     # --- background work --------------------------------------------------------------------------
 
@@ -379,16 +383,16 @@ class Changes:
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + self._config.gossip_ms
-        self._write_off()
-        if self._may_mend() and self._is_steady():
+        self._finish_leaving()
+        if self._may_replan() and self._is_steady():
             self._settled = True
-            self.mend()
+            self.replan()
 
     def next_due_ms(self) -> int:
         """When `run` is next due."""
         return self._due_ms
 
-    def _write_off(self) -> None:
+    def _finish_leaving(self) -> None:
         cluster, me = self._cluster, self._cluster.name
         if cluster.status(me) != LEAVING or not self._is_empty():
             return
@@ -407,7 +411,7 @@ class Changes:
             return False
         return not any(me in goal.owners for goal in cluster.goals)
 
-    def _may_mend(self) -> bool:
+    def _may_replan(self) -> bool:
         """Return whether there are tasks and this node is responsible for replanning them."""
         cluster = self._cluster
         if not cluster.confirmed or not cluster.tasks or not cluster.table.ownerships[0].ver:
@@ -428,17 +432,19 @@ class Changes:
             return False
         return self._steady > (ROUNDS_STAGED if staged_ops(cluster)[0] else ROUNDS)
 
-    def mend(self) -> bool:
+    def replan(self) -> bool:
         """Replan if concurrent changes conflict, and return whether they did."""
         decision = reconcile(self._cluster, self._config)
         if decision is None:
             return False
-        crossed = concurrent_tasks(self._cluster)
+        concurrent = concurrent_tasks(self._cluster)
         open_ = [
             n for n, progress in task_progress(self._cluster).items() if progress.superseded_by == 0
         ]
-        over = [n for n in crossed if n in open_ and self._cluster.tasks[n].state != ABORTED]
-        self._carry_out(decision, [(REPLAN, "changes that did not know of each other met")], over)
+        over = [n for n in concurrent if n in open_ and self._cluster.tasks[n].state != ABORTED]
+        self._record_decision(
+            decision, [(REPLAN, "changes that did not know of each other met")], over
+        )
         self._stats["ring_replans"] += 1
         return True
 

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from dynamo.core.admin.changes import Changes
+from dynamo.core.admin.changes import ChangeHandler
 from dynamo.core.admin.large_groups import large_groups
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.antientropy.exchange import Exchange
@@ -67,7 +67,7 @@ LIMITS = ("partitions", "key_bytes_max", "value_bytes_max", "siblings_max", "tim
 PAYLOAD_BYTES_MAX = 4096  # longer values are truncated in replies
 
 
-class Views(NamedTuple):
+class StatusCallbacks(NamedTuple):
     """Status callbacks provided by other components."""
 
     identity: Callable[[], reports.Identity]
@@ -77,14 +77,14 @@ class Views(NamedTuple):
     deleted: Callable[[], reports.Tombstones]
     deleted_key: Callable[[bytes], reports.KeyTombstone | None]
     quarantined_keys: Callable[[str], reports.AsidePage | reports.Error]  # takes a page cursor
-    movers: tuple[Callable[[], list[reports.Transfer]], ...]  # components that transfer rows
+    transfer_views: tuple[Callable[[], list[reports.Transfer]], ...]
     rate: Callable[[], int]  # bytes transferred in the last second
 
 
 class Inspection:
     """Handles a node's RING and STATUS requests."""
 
-    def __init__(self, context: NodeContext, ring_name: str, others: Views) -> None:
+    def __init__(self, context: NodeContext, ring_name: str, others: StatusCallbacks) -> None:
         self._config = context.config
         self._name = context.name
         self._store = context.store
@@ -97,20 +97,20 @@ class Inspection:
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)
-        changes = context.component(Changes)
+        changes = context.component(ChangeHandler)
         self._relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
         self._ring_name = ring_name
         self._began_ms = context.started_ms
         ringview = RingView(self._config, self._cluster, changes.state, self._exchange.missed)
-        self._others = others
-        self.door = ""  # the authentication mode, set by the server
+        self._callbacks = others
+        self.auth_mode = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
         # Every client polls once a second, so cache (table change count, names, packed owners).
         self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
         # Queries with an argument. They raise ValueError if it is malformed.
         self.queries: dict[str, Callable[[str], object]] = {}
         name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
-        self.answers: dict[str, Callable[[], object]] = {
+        self.handlers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "roots": self.roots,
             "hints": self.hints,
@@ -134,11 +134,11 @@ class Inspection:
         if self._packed[0] != table.changes:
             self._packed = (table.changes, *table.packed_owners())
         _, names, owners = self._packed
-        found = [self._cluster.member(name) for name in names]
+        known = [self._cluster.member(name) for name in names]
         # A replica whose address is unknown still needs its index in the list.
         members = [
             [name, m.host if m else "", m.client_port if m else 0]
-            for name, m in zip(names, found, strict=True)
+            for name, m in zip(names, known, strict=True)
         ]
         limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
         if message.known_version >= table.version:
@@ -161,22 +161,22 @@ class Inspection:
         if self._relay.forward(client, message, sent_at_ms):
             return
         what = message.what
-        answer: object
+        reply: object
         name, _, argument = what.partition(" ")
         if name in self.queries:
             try:
-                answer = self.queries[name](argument)
+                reply = self.queries[name](argument)
             except ValueError as error:
-                answer = reports.Error(error=str(error))
+                reply = reports.Error(error=str(error))
         elif what.startswith("key "):
-            answer = self._named_key(what[4:], message.actors)
+            reply = self._named_key(what[4:], message.actors)
         elif name == "aside":
-            answer = self._others.quarantined_keys(argument)
+            reply = self._callbacks.quarantined_keys(argument)
         elif what.startswith("bucket "):
-            answer = self._bucket(*what.split(" ")[1:3])
+            reply = self._bucket(*what.split(" ")[1:3])
         else:
-            answer = self.answers.get(what, dict)()
-        body = msgspec.json.encode(answer)
+            reply = self.handlers.get(what, dict)()
+        body = msgspec.json.encode(reply)
         self._relay.respond(client, m.StatusIs(message.req, body, message.node))
 
     # --- replies ----------------------------------------------------------------------------------
@@ -191,7 +191,7 @@ class Inspection:
             "build": self.build,
             "ready": self._exchange.ready and self._replica.trust.confirmed,
             "draining": self._cluster.draining,
-            "door": self.door,
+            "door": self.auth_mode,
             "boot": replica.identity.boot,
             "up_ms": self._turn.now_ms - self._began_ms,
             "wall_ms": self._detector.wall_ms,
@@ -214,23 +214,23 @@ class Inspection:
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
             "behind": self.behind(),
-            "deleted": self._others.deleted(),
+            "deleted": self._callbacks.deleted(),
             "pending": len(self._operations.pending),
             "corrupt": len(replica.missing),
-            "gaps": self._others.gaps(),
-            **self._others.identity(),
+            "gaps": self._callbacks.gaps(),
+            **self._callbacks.identity(),
             "stats": dict(sorted(replica.stats.items())),
         }
 
     def settings(self) -> dict[str, int]:
         """Return the settings that should match on all nodes."""
         config = self._config
-        found = {
+        quorums = {
             "n": config.n,
             "r": config.r or quorum(config.n),
             "w": config.w or quorum(config.n),
         }
-        return found | {name: getattr(config, name) for name in LIMITS}
+        return quorums | {name: getattr(config, name) for name in LIMITS}
 
     def behind(self) -> reports.Behind:
         """Count this node's replicated partitions, and those that may lack writes here.
@@ -270,7 +270,7 @@ class Inspection:
 
     def _bucket(self, prefix: str = "", partition_range: str = "") -> dict[str, str]:
         """Return, per partition, the XOR of the checksums of rows with this full-key prefix."""
-        found: dict[str, str] = {}
+        checksums: dict[str, str] = {}
         left = BUCKET_ROWS_MAX
         try:
             head, chosen = (
@@ -278,7 +278,7 @@ class Inspection:
                 [int(partition) for partition in partition_range.split(",") if partition],
             )
         except ValueError:
-            return found
+            return checksums
         for partition in chosen:
             if (
                 not 0 <= partition < self._config.partitions
@@ -290,8 +290,8 @@ class Inspection:
                 left -= 1
                 if groups.matches(full_key_of(storage_key), head):
                     total ^= tree_hash(record)
-            found[str(partition)] = f"{total:016x}"
-        return found
+            checksums[str(partition)] = f"{total:016x}"
+        return checksums
 
     def hints(self) -> reports.Hints:
         """Return pending hints by target replica, and hint counters since startup."""
@@ -319,14 +319,18 @@ class Inspection:
         """Return the transfers driven by any component of this node."""
         return {
             "node": self._name,
-            "transfers": [line for view in self._others.movers for line in view()],
-            "rate_bytes_per_s": self._others.rate(),
+            "transfers": [line for view in self._callbacks.transfer_views for line in view()],
+            "rate_bytes_per_s": self._callbacks.rate(),
             "limit_bytes_per_s": self._config.transfer_bytes_per_s,
         }
 
     def gossip(self) -> reports.Gossip:
         """Return the ring state hash and recent gossip exchanges."""
-        return {**self._others.gossip(), "node": self._name, "hash": f"{self._cluster.hash:016x}"}
+        return {
+            **self._callbacks.gossip(),
+            "node": self._name,
+            "hash": f"{self._cluster.hash:016x}",
+        }
 
     def _compare_now(self) -> dict[str, str]:
         self._exchange.hurry_all()
@@ -366,7 +370,7 @@ class Inspection:
             if record and not corrupt
             else None,
             "hint": self._hint(storage_key),
-            "deleted": self._others.deleted_key(storage_key),
+            "deleted": self._callbacks.deleted_key(storage_key),
             "purged": {
                 a.hex(): n for a, n in self._replica.purged(partition, clock, actors).items()
             },

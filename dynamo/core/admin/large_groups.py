@@ -22,7 +22,7 @@ BYTES_MAX = 64 << 20
 
 def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.LargeGroups:
     """Report this node's oversized groups. Their names are data, and are given only if `named`."""
-    found: list[reports.LargeGroup] = []
+    oversized: list[reports.LargeGroup] = []
     rows = size = 0
     for left, leaf in sorted(trees.large_leaves(), reverse=True)[:LEAVES_MAX]:
         span = OBJECTS, leaf + b"\0", leaf + b"\1"
@@ -42,7 +42,7 @@ def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.Large
             if count > groups.GROUP_ROWS_SUPPORTED:
                 bucket, group, _ = groups.split(head)
                 name = group.hex() if named else ""
-                found.append(
+                oversized.append(
                     {
                         "bucket": bucket.hex(),
                         "group": name,
@@ -50,4 +50,4 @@ def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.Large
                         "rows": count,
                     }
                 )
-    return {"groups": found}
+    return {"groups": oversized}

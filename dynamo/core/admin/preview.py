@@ -31,7 +31,7 @@ SHOWN_MAX = 12  # messages of each kind; the rest are counted
 PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
 
 
-class Sample(NamedTuple):
+class SizeSample(NamedTuple):
     """Average sizes on this node. `partitions` is 0 if it has no partitions to sample."""
 
     partitions: int
@@ -49,17 +49,17 @@ class Preview:
         decision: Decision,
         ops: Sequence[MembershipOp],
         state: PeerState,
-        sample: Sample,
+        sample: SizeSample,
     ) -> None:
         self._cluster = cluster
         self._config = config
         self._decision = decision
         self._ops = ops
-        self._ask = state
+        self._peer_state = state
         self._states: dict[str, str] = {}  # cached, because they are looked up per partition
         self._sample = sample
 
-    def told(self, notes: Iterable[str] = ()) -> reports.Plan:
+    def report(self, notes: Iterable[str] = ()) -> reports.Plan:
         """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
         size = self._sample.rows_per_partition * self._sample.bytes_per_row
@@ -72,7 +72,7 @@ class Preview:
             "moves": decision.moves,
             "arcs": len(decision.partition_ids),
             "bytes": round(decision.moves * size),
-            "seconds": round(self._most_taken() * size / config.transfer_bytes_per_s, 1),
+            "seconds": round(self._most_received() * size / config.transfer_bytes_per_s, 1),
             "limit_bytes_per_s": config.transfer_bytes_per_s,
             "nodes": self._nodes(),
             "risks": _shortened(self._risks()),
@@ -83,10 +83,10 @@ class Preview:
 
     def _state(self, name: str) -> str:
         if name not in self._states:
-            self._states[name] = self._ask(name)
+            self._states[name] = self._peer_state(name)
         return self._states[name]
 
-    def _most_taken(self) -> int:
+    def _most_received(self) -> int:
         taken = Counter(
             name
             for now, then in zip(self._decision.before, self._decision.owners, strict=True)
@@ -109,11 +109,11 @@ class Preview:
                 )
             )
         )
-        told: list[reports.PlanNode] = []
+        nodes: list[reports.PlanNode] = []
         for name in names:
             desired = decision.desired_statuses.get(name) or cluster.desired_statuses.get(name)
             record = cluster.records.get(name)
-            told.append(
+            nodes.append(
                 {
                     "node": name,
                     "zone": record.zone if record else "",
@@ -126,7 +126,7 @@ class Preview:
                     "replicas_after": then[0][name],
                 }
             )
-        return told
+        return nodes
 
     # --- risks and warnings
 
@@ -154,7 +154,7 @@ class Preview:
         ]
 
     def _risks(self) -> list[str]:
-        thin: dict[str, dict[int, None]] = {}
+        at_risk: dict[str, dict[int, None]] = {}
         needed = 0
         for partition, lists in self._moving():
             for owners in lists:
@@ -162,79 +162,81 @@ class Preview:
                 if self.needed(owners) == len(left):
                     needed = max(needed, self.needed(owners))
                     for name in left:
-                        thin.setdefault(name, {})[partition] = None
+                        at_risk.setdefault(name, {})[partition] = None
         return [
             f"if {name} fails during the change, {_counted(len(partition_ids))} will have "
             f"fewer replicas than the quorum of {needed}"
             for name, partition_ids in sorted(
-                thin.items(), key=lambda item: (-len(item[1]), item[0])
+                at_risk.items(), key=lambda item: (-len(item[1]), item[0])
             )
         ]
 
     def _violations(self) -> list[str]:
         config, members = self._config, self._decision.members
         quota = Quota(members, config.n, config.partitions)
-        found = []
+        violations = []
         if len(members) < config.n:
-            found.append(
+            violations.append(
                 f"{_members(len(members))} for N={config.n}: only {_copies(len(members))} per key"
             )
         per_member = config.partitions * quota.length / len(members)
         if len(members) > config.n and per_member < PARTITIONS_PER_MEMBER:
-            found.append(
+            violations.append(
                 f"{config.partitions} partitions give each member {per_member:.0f} on average; "
                 f"with fewer than {PARTITIONS_PER_MEMBER}, data is distributed unevenly"
             )
-        return found + self._stuck()
+        return violations + self._stuck()
 
     def _stuck(self) -> list[str]:
         """Describe the partitions that cannot move now, ignoring abandoned replicas."""
         count = 0
-        silenced: dict[str, None] = {}
+        removed: dict[str, None] = {}
         for _, (now, _) in self._moving():
-            needed = movers(self._config, now, self._given_up)
-            if needed > sum(not self._given_up(name) for name in self.usable(now)):
+            needed = movers(self._config, now, self._is_abandoned)
+            if needed > sum(not self._is_abandoned(name) for name in self.usable(now)):
                 count += 1
-                silenced |= {n: None for n in now if self._is_gone(n) and not self._given_up(n)}
+                removed |= {n: None for n in now if self._is_gone(n) and not self._is_abandoned(n)}
         if not count:
             return []
         text = f"{_counted(count)} {_have(count)} too few reachable replicas to move, and "
-        if not silenced:
+        if not removed:
             return [text + "will wait until the nodes that are down return"]
-        name = min(silenced)
+        name = min(removed)
         return [
             f"{text}{name} will not count once removed, even if it returns: the move will wait "
             f"until you abandon its replicas with dynamo cluster remove {name} --force"
         ]
 
-    def _given_up(self, name: str) -> bool:
+    def _is_abandoned(self, name: str) -> bool:
         desired = self._decision.desired_statuses.get(name) or self._cluster.desired_statuses.get(
             name
         )
         return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
 
     def _warnings(self) -> list[str]:
-        found = self._crowded()
+        warnings = self._zone_warnings()
         gains = Counter(
             name for _, (now, then) in self._moving() for name in then if name not in now
         )
         for name, count in sorted(gains.items()):
             if self._state(name) != UP:
-                found.append(
+                warnings.append(
                     f"{name} is {self._state(name)}: {_counted(count)} assigned to it will have to "
                     "wait"
                 )
         for number, progress in task_progress(self._cluster).items():
             if progress.state == "running" and progress.unfinished and self._decision.goals:
-                found.append(
+                warnings.append(
                     f"{task_id(number)} still has {_counted(len(progress.unfinished))} to move, "
                     "which will be replanned"
                 )
         if self._decision.moves and not self._sample.partitions:
-            found.append("this node has no partitions yet, so it cannot estimate the data to move")
-        return found
+            warnings.append(
+                "this node has no partitions yet, so it cannot estimate the data to move"
+            )
+        return warnings
 
-    def _crowded(self) -> list[str]:
+    def _zone_warnings(self) -> list[str]:
         """Warn of fewer zones than replicas. This may be unavoidable, so it is not a violation."""
         quota = Quota(self._decision.members, self._config.n, self._config.partitions)
         zones = len(dict.fromkeys(quota.zone.values()))
@@ -259,7 +261,7 @@ class Preview:
             if not any(name in owners for name in names):
                 continue
             given = sum(
-                self._given_up(name) or self._cluster.status(name) == LEFT for name in owners
+                self._is_abandoned(name) or self._cluster.status(name) == LEFT for name in owners
             )
             if given == len(owners):
                 every += 1

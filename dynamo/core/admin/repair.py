@@ -33,7 +33,7 @@ RATE_MIN = 1_000
 LOST_MAX = 1_000  # keys listed per reply
 
 
-class Repair:
+class RepairControl:
     """Controls and statistics for anti-entropy and scrubbing."""
 
     def __init__(self, context: NodeContext) -> None:

@@ -44,11 +44,11 @@ class RingView:
         replicas = Counter(name for names in owners for name in names)
         primary = Counter(names[0] for names in owners if names)
         names = dict.fromkeys(sorted((*cluster.records, *cluster.desired_statuses, *replicas)))
-        told: list[reports.Member] = []
+        members: list[reports.Member] = []
         for name in names:
             record, desired = cluster.records.get(name), cluster.desired_statuses.get(name)
             applies = cluster.is_applicant(name) and not replicas[name]
-            told.append(
+            members.append(
                 {
                     "node": name,
                     "address": f"{record.host}:{record.client_port}" if record else "",
@@ -68,7 +68,7 @@ class RingView:
             "hash": f"{cluster.hash:016x}",
             "stable_hash": f"{cluster.stable_hash:016x}",
             "closed": cluster.closed[1] if cluster.closed else "",
-            "members": told,
+            "members": members,
             "staged": [op.report() for op in staged_ops(cluster)[0]],
         }
 
@@ -90,11 +90,11 @@ class RingView:
 
     def tasks(self) -> reports.Tasks:
         """Return recently committed changes, newest first."""
-        found = [
+        tasks = [
             self._task(number, self._cluster.tasks[number], progress)
             for number, progress in task_progress(self._cluster).items()
         ]
-        return {"node": self._cluster.name, "tasks": found[::-1]}
+        return {"node": self._cluster.name, "tasks": tasks[::-1]}
 
     def _task(self, number: int, task: Task, progress: TaskProgress) -> reports.Task:
         here = self._waiting_here(progress)
@@ -145,7 +145,7 @@ class RingView:
                     for n in current
                     if self._cluster.has_departed(n) and not self._cluster.is_force_removed(n)
                 ]
-        found = [
+        reasons = [
             f"{name} is {self._state(name)}: {_counted(count)} waiting for it"
             for name, count in sorted(silent.items())
         ]
@@ -155,10 +155,10 @@ class RingView:
                 text += (
                     f"; to abandon the missing replicas: dynamo cluster remove {min(gone)} --force"
                 )
-            found.append(text)
+            reasons.append(text)
         if not progress.unfinished:
-            found += map(self._leaving, goals.leaving_nodes(self._cluster, number))
-        return found
+            reasons += map(self._leaving, goals.leaving_nodes(self._cluster, number))
+        return reasons
 
     def _leaving(self, name: str) -> str:
         if self._state(name) != DOWN:
@@ -169,10 +169,8 @@ class RingView:
         )
 
     def _too_few(self, current: tuple[str, ...]) -> bool:
-        electors = [name for name in current if not self._cluster.is_force_removed(name)]
-        usable = [
-            n for n in electors if not self._cluster.has_departed(n) and self._state(n) != DOWN
-        ]
+        voters = [name for name in current if not self._cluster.is_force_removed(name)]
+        usable = [n for n in voters if not self._cluster.has_departed(n) and self._state(n) != DOWN]
         return len(usable) < movers(self._config, current, self._cluster.is_force_removed)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from dynamo.admin.transport import AdminTransport
-from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, Changes
+from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, ChangeHandler
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -547,7 +547,7 @@ def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> N
 
 
 class Side:
-    """One node's cluster state and `Changes`, without a network."""
+    """One node's cluster state and `ChangeHandler`, without a network."""
 
     def __init__(self, name: str, founders: Sequence[ring.Member], config: Config) -> None:
         me = next(member for member in founders if member.name == name)
@@ -559,7 +559,7 @@ class Side:
         alone = Alone()
         for kind in (Replica, FailureDetector, Hints):
             context.add(alone, kind)
-        self.changes = Changes(context, {})
+        self.changes = ChangeHandler(context, {})
 
     def commit(self, verbs: Sequence[tuple[str, dict[str, Any]]]) -> str:
         """Stage the valid changes and commit. Return the task id, or "" if refused."""
@@ -581,7 +581,7 @@ class Side:
 
 
 class Alone:
-    """Stub for the dependencies of `Changes`. Every peer is up unless listed in `dead`."""
+    """Stub for the dependencies of `ChangeHandler`. Every peer is up unless listed in `dead`."""
 
     def __init__(self) -> None:
         self.dead: list[str] = []
@@ -689,14 +689,14 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
         tasks = max(side.cluster.tasks, default=0) if (side := sides[0]) else 0
         if not sides[0].cluster.target_members():
             return  # the sides together removed every member: an operator must decide
-        mended = [side.changes.mend() for side in sides]
+        mended = [side.changes.replan() for side in sides]
         assert len({*mended}) == 1
         assert len({side.cluster.hash for side in sides}) == 1, (
             "all nodes must compute the same plan"
         )
         check_wanted(sides[0].cluster, config)
         assert (max(sides[0].cluster.tasks, default=0) > tasks) == mended[0]
-        assert not any(side.changes.mend() for side in sides), "replanning again changes nothing"
+        assert not any(side.changes.replan() for side in sides), "replanning again changes nothing"
         for side in sides:
             side.cluster.check()
 
@@ -715,7 +715,7 @@ def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     assert {task.split("-")[0] for task in (one, other)} == {"c1"}, "distinct tasks share one round"
     both.commit([("join", {"node": "n6"}), ("join", {"node": "n7"})])
     merge([left, right], random.Random(2))
-    assert left.changes.mend()
+    assert left.changes.replan()
     assert goals.target_owners(left.cluster) == goals.target_owners(both.cluster)
     states = {n: s.state for n, s in goals.task_progress(left.cluster).items()}
     assert states.popitem()[1] == "running"
@@ -734,7 +734,7 @@ def test_identical_concurrent_commits_merge_into_one_task() -> None:
     assert left.commit([("join", {"node": "n6"})]) == right.commit([("join", {"node": "n6"})])
     merge([left, right], random.Random(2))
     assert len(left.cluster.tasks) == 1
-    assert not left.changes.mend()
+    assert not left.changes.replan()
 
 
 def crossed(zone: str = "") -> tuple[Side, Side]:
@@ -792,11 +792,11 @@ def test_zone_change_does_not_trigger_automatic_rebalancing() -> None:
     """Only an operator's commit moves partitions; the next plan uses the new zone."""
     left, right = crossed()
     merge([left, right], random.Random(1))
-    assert left.changes.mend()
+    assert left.changes.replan()
     record = left.cluster.records["n3"]
     left.cluster.merge("n/n3", record._replace(incarnation=9, zone="b"))
     assert not goals.fits(left.cluster, left.changes._config)
-    assert not left.changes.mend()
+    assert not left.changes.replan()
     verbs, _, decision = left.changes._decision()
     assert verbs == []
     assert decision.goals, "an operator can rebalance with nothing staged"
@@ -810,7 +810,7 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     right.commit([("leave", {"node": "n2"})])
     merge([left, right], random.Random(1))
     assert left.cluster.target_members() == {}
-    assert not left.changes.mend()
+    assert not left.changes.replan()
     left.commit([("join", {"node": "n1"})])  # cancels its leave
     assert left.cluster.status("n1") == IN
     check_wanted(left.cluster, config)
@@ -876,7 +876,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
         if flat and verb == "join" and len(inside) >= config.n:
             assert moved <= -(-config.n * 64 // (len(inside) + 1)), "only the joiner's share moves"
         arrive(cluster)
-        assert not side.changes.mend()
+        assert not side.changes.replan()
 
 
 def test_removal_can_be_forced_afterwards() -> None:

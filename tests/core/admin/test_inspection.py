@@ -336,8 +336,8 @@ def test_transfers_and_gossip_queries_return_component_reports() -> None:
     hand = ManualRing(3)
     inspection = hand.nodes["n1"].inspection
     movers = (lambda: [{"what": "copy", "arc": 3}], lambda: [{"what": "drop"}])
-    inspection._others = inspection._others._replace(
-        movers=movers, rate=lambda: 12, gossip=lambda: {"rounds": 4}
+    inspection._callbacks = inspection._callbacks._replace(
+        transfer_views=movers, rate=lambda: 12, gossip=lambda: {"rounds": 4}
     )
     told = ask(hand, "n1", "transfers")
     assert [line["what"] for line in told["transfers"]] == ["copy", "drop"]
