@@ -354,9 +354,9 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
     node.exchange._peers[peer].differing[ring.partition_of(KEY, CONFIG.partitions)] = True
     node.exchange.hurry([peer])
     world.run_until(world.now_ms + 4_000)
-    assert node.exchange.schedule._under_way
+    assert node.exchange.schedule._in_flight
     verdict._drain(world)
-    assert not node.exchange.schedule._under_way
+    assert not node.exchange.schedule._in_flight
     for judge in world.judges:
         judge.at_rest()
     assert bench.numbers() == []

@@ -250,9 +250,11 @@ class Inspection:
                 for partition, equal_ms in peer.partition_ids.items()
                 if equal_ms <= self._began_ms
             ]
-            late += [partition for partition, sure in peer.differing.items() if sure]
+            late += [partition for partition, immediate in peer.differing.items() if immediate]
             open_.update({partition: None for partition in late if partition not in peer.moving})
-        open_.update({walk.partition: None for walk in exchange.schedule.ordinary() if walk.sure})
+        open_.update(
+            {walk.partition: None for walk in exchange.schedule.repair_walks() if walk.immediate}
+        )
         return {"arcs": len(open_), "of": len(shared)}
 
     def roots(self) -> reports.Roots:

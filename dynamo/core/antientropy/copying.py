@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from dynamo.core.antientropy.merkle_diff import Walk
+from dynamo.core.antientropy.merkle_diff import TreeWalk
 from dynamo.core.base.throttle import TokenBucket
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.values import dvv
@@ -26,7 +26,7 @@ RETRY_MS = 500
 PUSHED_MS = 20  # pushed rows have most likely arrived after this long
 
 
-class Copy:
+class PartitionCopy:
     """A transfer that syncs one partition with `need` approved replicas."""
 
     __slots__ = (
@@ -34,63 +34,65 @@ class Copy:
         "ask",
         "bytes",
         "differ",
-        "met",
         "need",
-        "owed",
         "partition",
+        "remaining",
         "retry",
         "rows",
-        "stay",
+        "synced_with",
+        "unconfirmed",
         "walk",
     )
 
     def __init__(self, partition: int, need: int, stay: Collection[str]) -> None:
         self.partition = partition
         self.need = need
-        self.stay = stay  # the remaining replicas, which must receive this node's rows
-        self.owed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> unconfirmed pushed rows
+        self.remaining = stay  # the remaining replicas, which must receive this node's rows
+        self.unconfirmed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> pushed rows
         self.allowed: dict[str, None] = {}
         self.ask: dict[str, None] = {}  # peers to request roots from in the next step
         self.retry: dict[str, int] = {}  # peer that does not count yet -> when to ask it again
         self.differ: dict[str, None] = {}
-        self.met: dict[str, None] = {}
-        self.walk: Walk | None = None
+        self.synced_with: dict[str, None] = {}
+        self.walk: TreeWalk | None = None
         self.rows = 0
         self.bytes = 0
 
 
-class Copies:
+class PartitionCopies:
     """A node's partition transfers and their pending work."""
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms)
-        self.of: dict[int, Copy] = {}
-        self.done: dict[int, Copy] = {}  # partition -> completed transfer; cleared by `moves`
+        self.by_partition: dict[int, PartitionCopy] = {}
+        self.done: dict[
+            int, PartitionCopy
+        ] = {}  # partition -> completed transfer; cleared by `moves`
         # request -> (peer, transfers, deadline)
-        self._asked: dict[int, tuple[str, list[Copy], int]] = {}
-        self._parked: dict[int, Walk] = {}  # partition -> walk waiting for the rate limit
+        self._asked: dict[int, tuple[str, list[PartitionCopy], int]] = {}
+        self._parked: dict[int, TreeWalk] = {}  # partition -> walk waiting for the rate limit
 
     def allow(self, partition: int, peer: str, need: int, stay: Collection[str]) -> None:
         """Approve `peer` as a source. If `need` is 0, no source is required."""
-        copy = self.of.get(partition)
+        copy = self.by_partition.get(partition)
         if copy is None:
-            copy = self.of[partition] = Copy(partition, need, stay)
+            copy = self.by_partition[partition] = PartitionCopy(partition, need, stay)
         copy.need = need
         if peer and peer not in copy.allowed:
             copy.allowed[peer] = None
             copy.ask[peer] = None
 
-    def again(self, partition: int) -> None:
+    def restart(self, partition: int) -> None:
         """Restart a partition's transfer after local rows were lost."""
-        copy = self.of.get(partition)
+        copy = self.by_partition.get(partition)
         if copy is not None:
             self.drop(partition)
             for peer in copy.allowed or ("",):
-                self.allow(partition, peer, copy.need, copy.stay)
+                self.allow(partition, peer, copy.need, copy.remaining)
 
     def drop(self, partition: int) -> None:
         """Cancel a transfer whose ownership record is obsolete."""
-        self.of.pop(partition, None)
+        self.by_partition.pop(partition, None)
         self._parked.pop(partition, None)
         self.done.pop(partition, None)
 
@@ -98,25 +100,29 @@ class Copies:
         """The bytes received by partition transfers in the last second."""
         return self._bucket.per_second(now_ms)
 
-    def whole(self) -> list[Copy]:
+    def take_completed(self) -> list[PartitionCopy]:
         """Complete the transfers that have synced with enough replicas."""
-        found = [copy for copy in self.of.values() if len(copy.met) >= copy.need]
-        for copy in found:
+        completed = [
+            copy for copy in self.by_partition.values() if len(copy.synced_with) >= copy.need
+        ]
+        for copy in completed:
             self.drop(copy.partition)
             self.done[copy.partition] = copy
-        return found
+        return completed
 
     # --- scheduling
 
-    def questions(self, now_ms: int, known: Callable[[int], bool]) -> dict[str, list[Copy]]:
+    def due_root_requests(
+        self, now_ms: int, known: Callable[[int], bool]
+    ) -> dict[str, list[PartitionCopy]]:
         """The roots to request from each peer. Partitions wait until their tree is `known`."""
         for req, (peer, copies, due_ms) in list(self._asked.items()):
             if now_ms >= due_ms:
                 del self._asked[req]
                 for copy in copies:
                     copy.ask[peer] = None
-        found: dict[str, list[Copy]] = {}
-        for copy in self.of.values():
+        by_peer: dict[str, list[PartitionCopy]] = {}
+        for copy in self.by_partition.values():
             for peer, at_ms in list(copy.retry.items()):
                 if now_ms >= at_ms:
                     del copy.retry[peer]
@@ -124,92 +130,94 @@ class Copies:
             for peer in copy.ask:
                 if not known(copy.partition):
                     copy.retry[peer] = now_ms + RETRY_MS
-                elif peer not in copy.met:
-                    found.setdefault(peer, []).append(copy)
+                elif peer not in copy.synced_with:
+                    by_peer.setdefault(peer, []).append(copy)
             copy.ask.clear()
-        return found
+        return by_peer
 
-    def asked(self, req: int, peer: str, copies: list[Copy], due_ms: int) -> None:
+    def asked(self, req: int, peer: str, copies: list[PartitionCopy], due_ms: int) -> None:
         self._asked[req] = (peer, copies, due_ms)
 
-    def answered(self, req: int, sender: str) -> list[Copy]:
+    def answered(self, req: int, sender: str) -> list[PartitionCopy]:
         """The transfers that a ROOTS_ARE response refers to, if any."""
         peer, copies, _ = self._asked.get(req, ("", [], 0))
         if peer != sender:
             return []
         del self._asked[req]
-        return [copy for copy in copies if self.of.get(copy.partition) is copy]
+        return [copy for copy in copies if self.by_partition.get(copy.partition) is copy]
 
-    def found(self, copy: Copy, peer: str, equal: bool, evidence: bool, now_ms: int) -> None:
+    def on_roots(
+        self, copy: PartitionCopy, peer: str, equal: bool, peer_synced: bool, now_ms: int
+    ) -> None:
         """Record the result of comparing roots with a peer."""
-        if not evidence:
+        if not peer_synced:
             copy.retry[peer] = now_ms + RETRY_MS
         elif equal:
-            copy.met[peer] = None
+            copy.synced_with[peer] = None
         else:
             copy.differ[peer] = None
 
-    def walks(self, now_ms: int) -> list[Walk]:
+    def walks(self, now_ms: int) -> list[TreeWalk]:
         """The tree walks to start or resume now."""
         if self._bucket.ready_at_ms(now_ms) > now_ms:
             return []
-        found = list(self._parked.values())
+        walks = list(self._parked.values())
         self._parked.clear()
-        for copy in self.of.values():
+        for copy in self.by_partition.values():
             if copy.walk is None and copy.differ:
                 peer = next(iter(copy.differ))
                 del copy.differ[peer]
-                copy.walk = Walk(peer, copy.partition, copying=True)
-                copy.walk.stays = peer in copy.stay
-                found.append(copy.walk)
-        return [walk for walk in found if self.alive(walk)]
+                copy.walk = TreeWalk(peer, copy.partition, copying=True)
+                copy.walk.peer_remains = peer in copy.remaining
+                walks.append(copy.walk)
+        return [walk for walk in walks if self.is_active(walk)]
 
-    def alive(self, walk: Walk) -> bool:
+    def is_active(self, walk: TreeWalk) -> bool:
         """Return whether a walk still belongs to an active transfer."""
-        copy = self.of.get(walk.partition)
+        copy = self.by_partition.get(walk.partition)
         return copy is not None and copy.walk is walk
 
-    def answered_by(self, walk: Walk, now_ms: int) -> None:
+    def on_page(self, walk: TreeWalk, now_ms: int) -> None:
         """Schedule a walk's next page or, after its last, recheck the other replicas."""
-        copy = self.of[walk.partition]
+        copy = self.by_partition[walk.partition]
         copy.rows += walk.rows
         copy.bytes += walk.bytes
         self._bucket.take(walk.bytes, now_ms)
         walk.rows = walk.bytes = 0
-        if not walk.whole:
+        if not walk.is_complete:
             self._parked[walk.partition] = walk
             return
         copy.walk = None
-        wait_ms = 0 if walk.counts and not walk.moved else RETRY_MS
-        if not wait_ms and walk.stays:
+        wait_ms = 0 if walk.counts and not walk.skipped else RETRY_MS
+        if not wait_ms and walk.peer_remains:
             wait_ms = self._wait_ms(copy, walk)
         if wait_ms:
             copy.retry[walk.peer] = now_ms + wait_ms
         else:
-            copy.met[walk.peer] = None
+            copy.synced_with[walk.peer] = None
         copy.ask.update(copy.differ)
         copy.differ.clear()
 
-    def _wait_ms(self, copy: Copy, walk: Walk) -> int:
+    def _wait_ms(self, copy: PartitionCopy, walk: TreeWalk) -> int:
         """Return the delay before rechecking a peer, or 0 if it has all the pushed rows."""
-        owed = copy.owed.get(walk.peer)
-        if owed is None:
-            owed = copy.owed[walk.peer] = {
+        unconfirmed = copy.unconfirmed.get(walk.peer)
+        if unconfirmed is None:
+            unconfirmed = copy.unconfirmed[walk.peer] = {
                 storage_key: sent for storage_key, (sent, _) in walk.pushed.items()
             }
-            return PUSHED_MS if owed else 0
-        before = len(owed)
-        for storage_key, context in list(owed.items()):
+            return PUSHED_MS if unconfirmed else 0
+        before = len(unconfirmed)
+        for storage_key, context in list(unconfirmed.items()):
             _, held = walk.pushed.get(storage_key, (context, context))  # the peer has it
             if all(held.get(actor, 0) >= n for actor, n in context.items()):
-                del owed[storage_key]
-        if not owed:
+                del unconfirmed[storage_key]
+        if not unconfirmed:
             return 0
-        return PUSHED_MS if len(owed) < before else RETRY_MS
+        return PUSHED_MS if len(unconfirmed) < before else RETRY_MS
 
-    def lost(self, walk: Walk, reachable: bool) -> None:
+    def on_page_lost(self, walk: TreeWalk, reachable: bool) -> None:
         """Retry a lost page, with another replica if this one is down."""
-        copy = self.of[walk.partition]
+        copy = self.by_partition[walk.partition]
         if reachable:
             self._parked[walk.partition] = walk
         else:
@@ -218,13 +226,13 @@ class Copies:
 
     def next_due_ms(self, now_ms: int) -> int:
         """When work is next due, excluding pages in flight."""
-        if not (self.of or self._asked or self._parked):
+        if not (self.by_partition or self._asked or self._parked):
             return NEVER_MS  # the common case
         due = min((at for _, _, at in self._asked.values()), default=NEVER_MS)
-        for copy in self.of.values():
+        for copy in self.by_partition.values():
             due = min(due, *copy.retry.values(), NEVER_MS)
             if copy.ask:
                 due = now_ms
-        if self._parked or any(c.differ and c.walk is None for c in self.of.values()):
+        if self._parked or any(c.differ and c.walk is None for c in self.by_partition.values()):
             due = min(due, self._bucket.ready_at_ms(now_ms))
         return due

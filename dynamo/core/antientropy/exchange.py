@@ -27,10 +27,10 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Any
 
-from dynamo.core.antientropy.copying import Copies
+from dynamo.core.antientropy.copying import PartitionCopies
 from dynamo.core.antientropy.merkle_diff import DIGEST_BYTES, WALK_TIMEOUT_MS, MerkleDiff
 from dynamo.core.antientropy.peer_progress import Asked, Peer, PeerProgress
-from dynamo.core.antientropy.schedule import Schedule
+from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
@@ -64,12 +64,12 @@ class Exchange:
         self.throttle = context.component(RepairThrottle)
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
         self.sync_status = context.add(SyncStatus(context))
-        self.copies = Copies(context.config.transfer_bytes_per_s, context.started_ms)
+        self.copies = PartitionCopies(context.config.transfer_bytes_per_s, context.started_ms)
         self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
         self.asked = Asked()  # STATE and ROOTS
         walks = MerkleDiff(context, self.sync_status.heard)
-        self.schedule = Schedule(context, self.copies, walks, self._reqs)
+        self.schedule = WalkSchedule(context, self.copies, walks, self._reqs)
         self._due_ms = 0
         self.ready = True
         self._followed = [UNKNOWN] * context.config.partitions
@@ -103,11 +103,11 @@ class Exchange:
 
     def watch(self, partition: int) -> None:
         """Start tracking a partition that has become unsynced."""
-        self.copies.again(partition)
+        self.copies.restart(partition)
         if self._me not in self._table.owners(partition):
             return
         self.sync_status.doubt(partition)
-        self.schedule.doubt(partition)
+        self.schedule.invalidate(partition)
         self.asked.forget(partition)
         self._look_ready()
         self.stir()
@@ -177,7 +177,7 @@ class Exchange:
         if not self.peer_progress.has_work and now_ms < self._due_ms:
             return
         self.peer_progress.has_work = False
-        self.schedule.tend(now_ms)
+        self.schedule.run_timers(now_ms)
         # Compare one peer per step, the most overdue, because each takes up to a millisecond.
         up = [name for name in self._peers if self._detector.state(name) == "up"]
         if up:
@@ -223,19 +223,19 @@ class Exchange:
         awaited = self.sync_status.awaited(partition_ids)
         return {x: awaited[x] for x in sorted(awaited) if self._detector.state(x) == DOWN}
 
-    def _note_sent(self, name: str, partition_ids: list[int], sure: bool) -> int:
+    def _note_sent(self, name: str, partition_ids: list[int], immediate: bool) -> int:
         req = next(self._reqs)
-        self.asked.note(name, req, partition_ids, sure)
+        self.asked.note(name, req, partition_ids, immediate)
         return req
 
-    def _send_roots(self, name: str, partition_ids: list[int], sure: bool) -> None:
+    def _send_roots(self, name: str, partition_ids: list[int], immediate: bool) -> None:
         """Send the roots of the partitions with known trees, and expect results only for those.
 
         Otherwise an omitted partition whose tree became known before the response would be treated
         as equal, and this replica as synced, without any rows being compared.
         """
         known = [partition for partition in partition_ids if self._replica.trees.known(partition)]
-        self._put_roots(self._note_sent(name, known, sure), name, known, False)
+        self._put_roots(self._note_sent(name, known, immediate), name, known, False)
 
     def _put_roots(self, req: int, name: str, partition_ids: list[int], new: bool) -> None:
         trees, evidence = self._replica.trees, self.sync_status
@@ -249,13 +249,15 @@ class Exchange:
         self.stats["compare_bytes"] += DIGEST_BYTES * len(asked)
 
     def _run_copies(self, now_ms: int) -> None:
-        for peer, copies in self.copies.questions(now_ms, self._replica.trees.known).items():
+        for peer, copies in self.copies.due_root_requests(
+            now_ms, self._replica.trees.known
+        ).items():
             req = next(self._reqs)
             self.copies.asked(req, peer, copies, now_ms + WALK_TIMEOUT_MS)
             self._put_roots(req, peer, [copy.partition for copy in copies], True)
         for walk in self.copies.walks(now_ms):
             self.schedule.ask(walk, now_ms)
-        for copy in self.copies.whole():
+        for copy in self.copies.take_completed():
             self.stats["copies_whole"] += 1
             if gaining(self._table.ownerships[copy.partition]) == self._me:
                 self._replica.identity.set_synced(copy.partition, True)
@@ -267,11 +269,11 @@ class Exchange:
         found, peer = self.asked.answered(sender, req), self._peers.get(sender)
         if found is None or peer is None:
             return [], False, None
-        partition_ids, sure = found
+        partition_ids, immediate = found
         self.stir()
         return (
             [partition for partition in partition_ids if partition in peer.partition_ids],
-            sure,
+            immediate,
             peer,
         )
 
@@ -298,15 +300,15 @@ class Exchange:
         differ = {partition: None for partition in message.differing if type(partition) is int}
         doubted = {partition: None for partition in message.unsynced if type(partition) is int}
         missing = {partition: None for partition in message.unknown if type(partition) is int}
-        self.sync_status.hear(sender, message.dead, self.copies.of)
+        self.sync_status.hear(sender, message.dead, self.copies.by_partition)
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, evidence = copy.partition not in differ, copy.partition not in doubted
-            self.copies.found(copy, sender, equal, evidence and known, sent_at_ms)  # M3: retried
+            self.copies.on_roots(copy, sender, equal, evidence and known, sent_at_ms)  # M3: retried
             if equal and evidence and known:
                 self.sync_status.remember(copy.partition, sender)
             self.stir()
-        partition_ids, sure, peer = self._answered(message.req, sender)
+        partition_ids, immediate, peer = self._answered(message.req, sender)
         if peer is None:
             return
         other = self._learn(sender, message.ballots)
@@ -319,7 +321,7 @@ class Exchange:
             if partition in other:
                 continue
             if partition in differ:
-                self._differs(sender, peer, partition, sure, sent_at_ms)
+                self._differs(sender, peer, partition, immediate, sent_at_ms)
             else:
                 peer.found_equal(partition, sent_at_ms)
                 self.sync_status.compared(partition, sender, partition not in peer.unsynced)
@@ -334,7 +336,7 @@ class Exchange:
             self._outbox.append((sender, lesson))
         return other
 
-    def _differs(self, name: str, peer: Peer, partition: int, sure: bool, now_ms: int) -> None:
+    def _differs(self, name: str, peer: Peer, partition: int, immediate: bool, now_ms: int) -> None:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
         lacks = self.sync_status.lacks(partition, name)
@@ -343,7 +345,7 @@ class Exchange:
             peer.doubtful.pop(partition, None)
             often = peer.moving.get(partition, 0) >= ROUNDS_MAX
             peer.differing[partition] = (
-                peer.differing.get(partition, False) or sure or lacks or often
+                peer.differing.get(partition, False) or immediate or lacks or often
             )
         else:
             peer.doubtful[partition] = None

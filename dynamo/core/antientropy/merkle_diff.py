@@ -8,7 +8,7 @@
     a -> b  REPLICATE one per wanted key
     ...               until `upto` reaches the end of the partition
 
-Most differences are writes in flight. Unless the walk is `sure`, a leaf is repaired only if it
+Most differences are writes in flight. Unless the walk is `immediate`, a leaf is repaired only if it
 stays unchanged locally for CONFIRM_MS. Other leaves wait for the next round.
 
 If a has no rows in the partition, b streams all of them without key lists. This fills new and wiped
@@ -38,13 +38,13 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 WALK_TIMEOUT_MS = 2_000
-GIVEN_UP_KEPT = 64
+TIMED_OUT_KEPT = 64
 LATE_MAX = 4  # maximum number of times that the page timeout doubles
 CONFIRM_MS = 200
 DIGEST_BYTES = 12  # size of a row's entry in a page, excluding its key
 
 
-class Walk:
+class TreeWalk:
     """The progress and timeout of syncing one partition with one peer."""
 
     __slots__ = (
@@ -55,38 +55,40 @@ class Walk:
         "counts",
         "due_ms",
         "end",
+        "immediate",
         "keys",
-        "moved",
         "partition",
         "peer",
+        "peer_remains",
         "pushed",
         "rows",
+        "skipped",
         "spans",
-        "stays",
-        "sure",
-        "suspects",
+        "unconfirmed_leaves",
     )
 
-    def __init__(self, peer: str, partition: int, sure: bool = True, copying: bool = False) -> None:
+    def __init__(
+        self, peer: str, partition: int, immediate: bool = True, copying: bool = False
+    ) -> None:
         self.peer = peer
         self.partition = partition
-        self.sure = sure
+        self.immediate = immediate
         self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
         self.at, self.end = ring.partition_range(partition)
         self.asked_ms = self.due_ms = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
-        self.suspects: dict[int, bytes] = {}  # differing leaf -> its local hash at the time
-        self.moved = False  # some leaves or rows were skipped: they changed, or there was no room
+        self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
+        self.skipped = False  # some leaves or rows were skipped: they changed, or there was no room
         self.rows = self.bytes = 0  # rows received; bytes received and sent
         self.keys = 0  # number of keys that differed
-        # `stays` is set if the peer must receive all of this node's rows. `pushed` then maps each
-        # key sent to (the context sent, the context that the peer had).
-        self.stays = False
+        # `peer_remains` is set if the peer must receive all of this node's rows. `pushed` then maps
+        # each key sent to (the context sent, the context that the peer had).
+        self.peer_remains = False
         self.pushed: dict[bytes, tuple[dvv.Context, dvv.Context]] = {}
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether the walk compared everything it had to."""
         return self.spans is not None and self.at >= self.end
 
@@ -99,20 +101,20 @@ class PeerTimeouts:
 
     def __init__(self) -> None:
         self.late: dict[str, int] = {}  # peer -> number of consecutive late pages
-        self._given_up: dict[int, None] = {}  # recent timed-out requests, still unanswered
+        self._timed_out: dict[int, None] = {}  # recent timed-out requests, still unanswered
 
-    def give_up(self, req: int) -> None:
+    def on_timeout(self, req: int) -> None:
         """Record that a request timed out."""
-        self._given_up[req] = None
-        if len(self._given_up) > GIVEN_UP_KEPT:
-            del self._given_up[next(iter(self._given_up))]
+        self._timed_out[req] = None
+        if len(self._timed_out) > TIMED_OUT_KEPT:
+            del self._timed_out[next(iter(self._timed_out))]
 
-    def came(self, peer: str, req: int) -> None:
+    def on_page(self, peer: str, req: int) -> None:
         """Record a page's arrival, which may be late or a duplicate."""
-        if self._given_up.pop(req, self) is None:
+        if self._timed_out.pop(req, self) is None:
             self.late[peer] = self.late.get(peer, 0) + 1
 
-    def is_quick(self, peer: str) -> None:
+    def reset(self, peer: str) -> None:
         """Record that a peer responded within the normal time."""
         self.late.pop(peer, None)
 
@@ -131,7 +133,7 @@ class MerkleDiff:
         self._replica = context.component(Replica)
         self._heard = heard
 
-    def ask(self, walk: Walk, req: int, now_ms: int, late: int = 0) -> None:
+    def ask(self, walk: TreeWalk, req: int, now_ms: int, late: int = 0) -> None:
         """Send or repeat a walk's request. `late` counts the peer's late pages (see
         `PeerTimeouts`).
         """
@@ -143,13 +145,13 @@ class MerkleDiff:
         walk.due_ms = now_ms + (WALK_TIMEOUT_MS << min(late, LATE_MAX) * pages)
         if walk.spans is None:
             wait_ms = self._config.background_timeout_ms
-            question = m.Parents(req, wait_ms, walk.partition, tree.parents())
-            self._outbox.append((walk.peer, question))
+            request = m.Parents(req, wait_ms, walk.partition, tree.parents())
+            self._outbox.append((walk.peer, request))
             self.stats["compare_bytes"] += GROUP_BYTES
             return
         self._send_page(walk, req)
 
-    def _send_page(self, walk: Walk, req: int) -> None:
+    def _send_page(self, walk: TreeWalk, req: int) -> None:
         assert walk.spans is not None
         spans = [span for span in walk.spans if span[1] > walk.at]
         end = spans[SPANS_MAX][0] if len(spans) > SPANS_MAX else walk.end
@@ -164,11 +166,11 @@ class MerkleDiff:
         self.stats["exchange_pages"] += 1
         self.stats["compare_bytes"] += sum([len(row[0]) + DIGEST_BYTES for row in page])
 
-    def on_leaves(self, walk: Walk, message: m.Leaves, now_ms: int) -> None:
-        """Find the leaves that differ. A walk that is not `sure` must then `confirm` them."""
+    def on_leaves(self, walk: TreeWalk, message: m.Leaves, now_ms: int) -> None:
+        """Find the leaves that differ. A walk that is not `immediate` must then `confirm` them."""
         walk.counts = walk.counts and bool(message.counts)
         if not message.known or not self._replica.trees.known(walk.partition):
-            walk.moved, walk.spans, walk.at = True, [], walk.end  # M3: nothing was compared
+            walk.skipped, walk.spans, walk.at = True, [], walk.end  # M3: nothing was compared
             return
         tree = self._replica.trees.tree(walk.partition)
         differ: dict[int, bytes] = {}
@@ -183,25 +185,25 @@ class MerkleDiff:
                 differ[parent * FANOUT + leaf] = mine[leaf * 8 :][:8]
         self.stats["leaves_differed"] += len(differ)
         self.stats["compare_bytes"] += GROUP_BYTES * len(message.groups)
-        if walk.sure or not differ:
+        if walk.immediate or not differ:
             self._begin_rows(walk, differ)
         else:
-            walk.suspects = differ
+            walk.unconfirmed_leaves = differ
 
-    def confirm(self, walk: Walk) -> None:
+    def confirm(self, walk: TreeWalk) -> None:
         """Keep the differing leaves that stayed unchanged during the waiting period."""
         tree = self._replica.trees.tree(walk.partition)
-        groups = {leaf // FANOUT: tree.leaves(leaf // FANOUT) for leaf in walk.suspects}
+        groups = {leaf // FANOUT: tree.leaves(leaf // FANOUT) for leaf in walk.unconfirmed_leaves}
         still = {
             leaf: value
-            for leaf, value in walk.suspects.items()
+            for leaf, value in walk.unconfirmed_leaves.items()
             if groups[leaf // FANOUT][leaf % FANOUT * 8 :][:8] == value
         }
-        walk.moved = walk.moved or len(still) < len(walk.suspects)
-        walk.suspects = {}
+        walk.skipped = walk.skipped or len(still) < len(walk.unconfirmed_leaves)
+        walk.unconfirmed_leaves = {}
         self._begin_rows(walk, still)
 
-    def _begin_rows(self, walk: Walk, leaves: dict[int, bytes]) -> None:
+    def _begin_rows(self, walk: TreeWalk, leaves: dict[int, bytes]) -> None:
         """Convert leaves to key ranges, merging adjacent ones."""
         base = walk.partition << 16
         spans: list[Span] = []
@@ -215,7 +217,7 @@ class MerkleDiff:
         if not spans:
             walk.at = walk.end
 
-    def on_keys_are(self, walk: Walk, message: m.KeysAre) -> None:
+    def on_keys_are(self, walk: TreeWalk, message: m.KeysAre) -> None:
         """Merge the received objects, send the wanted ones and advance the cursor."""
         want = message.want
         if not walk.at <= message.upto <= walk.end:
@@ -223,25 +225,25 @@ class MerkleDiff:
         if not all(type(storage_key) is bytes for storage_key in want):
             raise Malformed("KEYS_ARE requests an invalid key")
         before = walk.bytes
-        brought: dict[bytes, bytes] = {}
+        received: dict[bytes, bytes] = {}
         for pair in message.objs:
             if type(pair) is not list or list(map(type, pair)) != [bytes, bytes]:
                 raise Malformed("KEYS_ARE objs are [storage key, obj]")
             storage_key, obj = pair
             self._take(walk, storage_key, obj)
-            brought[storage_key] = obj
+            received[storage_key] = obj
             walk.bytes += len(storage_key) + len(obj)
         for storage_key in want:
-            self._push(walk, storage_key, brought.get(storage_key, b""))
+            self._push(walk, storage_key, received.get(storage_key, b""))
         walk.rows += len(message.objs)
-        walk.keys += len({*want, *brought})
+        walk.keys += len({*want, *received})
         walk.counts = walk.counts and bool(message.counts)
         left = walk.spans is not None and any(span[1] > message.upto for span in walk.spans)
         walk.at = message.upto if left else walk.end
         self.stats["exchange_bytes"] += walk.bytes - before
         self.stats["compare_bytes"] += sum(map(len, want))
 
-    def _take(self, walk: Walk, storage_key: bytes, obj: bytes) -> None:
+    def _take(self, walk: TreeWalk, storage_key: bytes, obj: bytes) -> None:
         if (
             storage_key != ring.storage_key(full_key_of(storage_key), self._config.partitions)
             or not obj
@@ -250,24 +252,26 @@ class MerkleDiff:
         if partition_of_storage_key(storage_key) != walk.partition:
             raise Malformed("KEYS_ARE with a key from another partition")
         if not self._replica.has_room(obj):
-            walk.moved = True  # retried until there is room
+            walk.skipped = True  # retried until there is room
             return
         # Store the row's put ids that the peer reported as superseded with the row. Otherwise their
         # values would reappear once the ids expire from memory.
-        told = self._heard(walk.partition, walk.peer)
-        dead = [x for x in dvv.ids_of(dvv.decode(obj)) if x in told] if told else []
-        self._replica.merge(walk.partition, storage_key, obj, dead)
+        reported = self._heard(walk.partition, walk.peer)
+        superseded_ids = (
+            [x for x in dvv.ids_of(dvv.decode(obj)) if x in reported] if reported else []
+        )
+        self._replica.merge(walk.partition, storage_key, obj, superseded_ids)
         self.stats["exchange_pulled"] += 1
 
-    def _push(self, walk: Walk, storage_key: bytes, theirs: bytes) -> None:
+    def _push(self, walk: TreeWalk, storage_key: bytes, theirs: bytes) -> None:
         """Send a row that the peer wants, unless the peer's version already contains it."""
         if partition_of_storage_key(storage_key) != walk.partition:
             raise Malformed("KEYS_ARE wants a key from another partition")
         obj = self._replica.obj(storage_key)
         if obj and obj != theirs:
             clock, known = dvv.decode(obj), self._replica.superseded_ids
-            dead = [put_id for put_id in dvv.ids_of(clock) if put_id in known]
-            if walk.stays:
+            superseded_ids = [put_id for put_id in dvv.ids_of(clock) if put_id in known]
+            if walk.peer_remains:
                 held = dvv.context_of(dvv.decode(theirs))
                 walk.pushed[storage_key] = dvv.context_of(clock), held
             ownership = self._table.ownerships[walk.partition]
@@ -282,7 +286,7 @@ class MerkleDiff:
                 0,
                 0,
                 b"",
-                dead,
+                superseded_ids,
                 obj,
             )
             self._outbox.append((walk.peer, message))

@@ -166,10 +166,10 @@ class Asked:
     def __len__(self) -> int:
         return sum(map(len, self._sent.values()))
 
-    def note(self, name: str, req: int, partition_ids: list[int], sure: bool) -> None:
+    def note(self, name: str, req: int, partition_ids: list[int], immediate: bool) -> None:
         """Record a sent request."""
         sent = self._sent.setdefault(name, {})
-        sent[req] = partition_ids, sure
+        sent[req] = partition_ids, immediate
         if len(sent) > QUESTIONS_KEPT:
             del sent[next(iter(sent))]
 
@@ -180,5 +180,5 @@ class Asked:
     def forget(self, partition: int) -> None:
         """Ignore a partition in the responses to pending requests."""
         for sent in self._sent.values():
-            for req, (partition_ids, sure) in sent.items():
-                sent[req] = [other for other in partition_ids if other != partition], sure
+            for req, (partition_ids, immediate) in sent.items():
+                sent[req] = [other for other in partition_ids if other != partition], immediate

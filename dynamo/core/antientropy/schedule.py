@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dynamo.core.antientropy.copying import Copies
+from dynamo.core.antientropy.copying import PartitionCopies
 from dynamo.core.antientropy.merkle_diff import (
     CONFIRM_MS,
     WALK_TIMEOUT_MS,
     MerkleDiff,
     PeerTimeouts,
-    Walk,
+    TreeWalk,
 )
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
 from dynamo.core.base import messages as m
@@ -28,11 +28,11 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.safety.sync_status import SyncStatus
 
 
-class Schedule:
+class WalkSchedule:
     """A node's in-flight and queued tree walks."""
 
     def __init__(
-        self, context: NodeContext, copies: Copies, walks: MerkleDiff, reqs: Iterator[int]
+        self, context: NodeContext, copies: PartitionCopies, walks: MerkleDiff, reqs: Iterator[int]
     ) -> None:
         """`reqs` generates request ids and is shared with `exchange`."""
         self._config = context.config
@@ -45,25 +45,25 @@ class Schedule:
         self._copies = copies
         self._walks = walks
         self._reqs = reqs
-        self._patience = PeerTimeouts()
-        self._under_way: dict[int, Walk] = {}  # request -> walk awaiting the response
-        self._resting: list[Walk] = []  # walks waiting for `due_ms` or the rate limit
+        self._timeouts = PeerTimeouts()
+        self._in_flight: dict[int, TreeWalk] = {}  # request -> walk awaiting the response
+        self._waiting: list[TreeWalk] = []  # walks waiting for `due_ms` or the rate limit
         self._silent: dict[str, int] = {}  # peer -> consecutive unanswered requests
 
-    def ordinary(self) -> Iterator[Walk]:
+    def repair_walks(self) -> Iterator[TreeWalk]:
         """The repair walks, excluding partition transfers."""
-        return (w for w in (*self._under_way.values(), *self._resting) if not w.copying)
+        return (w for w in (*self._in_flight.values(), *self._waiting) if not w.copying)
 
-    def doubt(self, partition: int) -> None:
+    def invalidate(self, partition: int) -> None:
         """Invalidate a partition's sync progress, including responses in flight."""
-        for walk in self.ordinary():
-            walk.moved = walk.moved or walk.partition == partition
+        for walk in self.repair_walks():
+            walk.skipped = walk.skipped or walk.partition == partition
 
     # --- scheduling
 
-    def tend(self, now_ms: int) -> None:
+    def run_timers(self, now_ms: int) -> None:
         """Time out overdue walks and resume waiting ones."""
-        self._lose_answers(now_ms)
+        self._time_out(now_ms)
         self._confirm(now_ms)
 
     def start(self, now_ms: int) -> None:
@@ -74,7 +74,7 @@ class Schedule:
         # Walk a partition with one peer at a time: the first supplies most of the missing rows.
         busy = dict.fromkeys(waiting, 0)
         walked: dict[int, None] = {}
-        for walk in self.ordinary():
+        for walk in self.repair_walks():
             walked[walk.partition] = None
             busy[walk.peer] = busy.get(walk.peer, 0) + 1
         # Unresponsive peers go last. Otherwise replicas that can reach each other could keep asking
@@ -87,7 +87,9 @@ class Schedule:
             for partition in self._next_partitions(name, waiting[name], walked)[:free]:
                 if self._free_ms(partition, now_ms) <= now_ms:
                     walked[partition] = None
-                    self.ask(Walk(name, partition, waiting[name].differing.pop(partition)), now_ms)
+                    self.ask(
+                        TreeWalk(name, partition, waiting[name].differing.pop(partition)), now_ms
+                    )
 
     def _next_partitions(self, name: str, peer: Peer, walked: dict[int, None]) -> list[int]:
         """Order the partitions to walk with a peer: unsynced first, then least recently matched.
@@ -112,26 +114,26 @@ class Schedule:
             )
         return partition_ids
 
-    def ask(self, walk: Walk, now_ms: int) -> None:
+    def ask(self, walk: TreeWalk, now_ms: int) -> None:
         """Send a walk's next request."""
         if not walk.copying:
             self._throttle.charge_request(now_ms)
         req = next(self._reqs)
-        self._under_way[req] = walk
-        self._walks.ask(walk, req, now_ms, self._patience.late.get(walk.peer, 0))
+        self._in_flight[req] = walk
+        self._walks.ask(walk, req, now_ms, self._timeouts.late.get(walk.peer, 0))
 
     def _confirm(self, now_ms: int) -> None:
         """Resume waiting walks, keeping only the differences that persisted."""
-        resting, self._resting = self._resting, []
+        resting, self._waiting = self._waiting, []
         for walk in resting:
-            if not self._goes_on(walk):
+            if not self._is_needed(walk):
                 continue
             if now_ms < max(walk.due_ms, self._free_ms(walk.partition, now_ms)):
-                self._resting.append(walk)
+                self._waiting.append(walk)
                 continue
-            if walk.suspects:
+            if walk.unconfirmed_leaves:
                 self._walks.confirm(walk)
-            self._go_on(walk, now_ms)
+            self._continue(walk, now_ms)
 
     def _free_ms(self, partition: int, now_ms: int) -> int:
         """Return when the rate limit allows the next request for a partition.
@@ -140,24 +142,24 @@ class Schedule:
         """
         return self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.open)
 
-    def _go_on(self, walk: Walk, now_ms: int) -> None:
+    def _continue(self, walk: TreeWalk, now_ms: int) -> None:
         """Advance a repair walk: send its next request, make it wait, or finish it."""
-        if walk.suspects:
+        if walk.unconfirmed_leaves:
             walk.due_ms = now_ms + CONFIRM_MS
-            self._resting.append(walk)
-        elif walk.whole:
+            self._waiting.append(walk)
+        elif walk.is_complete:
             self._end(walk, now_ms)
         elif self._free_ms(walk.partition, now_ms) > now_ms:
             walk.due_ms = now_ms
-            self._resting.append(walk)
+            self._waiting.append(walk)
         else:
             self.ask(walk, now_ms)
 
-    def _end(self, walk: Walk, now_ms: int) -> None:
+    def _end(self, walk: TreeWalk, now_ms: int) -> None:
         """Finish a walk. Unless it skipped something, this node now has all the peer's rows."""
         partition, peer = walk.partition, self._peers[walk.peer]
         peer.bytes[partition] = peer.bytes.get(partition, 0) + walk.bytes
-        if walk.moved:
+        if walk.skipped:
             peer.moving[partition] = peer.moving.get(partition, 0) + 1
             return
         if not walk.counts:
@@ -166,37 +168,37 @@ class Schedule:
         self._sync_status.compared(partition, walk.peer, partition not in peer.unsynced)
         peer.keys[partition] = walk.keys
 
-    def _goes_on(self, walk: Walk) -> bool:
+    def _is_needed(self, walk: TreeWalk) -> bool:
         """Return whether a walk is still needed. The replica set may have changed."""
         if walk.copying:
-            return self._copies.alive(walk)
+            return self._copies.is_active(walk)
         peer = self._peers.get(walk.peer)
         return peer is not None and walk.partition in peer.partition_ids
 
-    def _lose_answers(self, now_ms: int) -> None:
-        for req in [req for req, walk in self._under_way.items() if now_ms >= walk.due_ms]:
-            walk = self._under_way.pop(req)
-            self._patience.give_up(req)
+    def _time_out(self, now_ms: int) -> None:
+        for req in [req for req, walk in self._in_flight.items() if now_ms >= walk.due_ms]:
+            walk = self._in_flight.pop(req)
+            self._timeouts.on_timeout(req)
             self.stats["pages_lost"] += 1
             self._silent[walk.peer] = self._silent.get(walk.peer, 0) + 1
-            if not self._goes_on(walk):
+            if not self._is_needed(walk):
                 continue
             if walk.copying:
-                self._copies.lost(walk, self._detector.state(walk.peer) == "up")
+                self._copies.on_page_lost(walk, self._detector.state(walk.peer) == "up")
             else:
-                self._peers[walk.peer].differing[walk.partition] = walk.sure
+                self._peers[walk.peer].differing[walk.partition] = walk.immediate
 
     # --- responses
 
-    def _answered(self, req: int, sender: str) -> Walk | None:
+    def _answered(self, req: int, sender: str) -> TreeWalk | None:
         """Return the walk that a response belongs to, if it is still needed."""
-        walk = self._under_way.get(req)
+        walk = self._in_flight.get(req)
         if walk is None or walk.peer != sender:
             return None
-        del self._under_way[req]
+        del self._in_flight[req]
         self._silent.pop(sender, None)
         self._peer_progress.stir()
-        return walk if self._goes_on(walk) else None
+        return walk if self._is_needed(walk) else None
 
     def on_leaves(self, sender: str, message: m.Leaves, sent_at_ms: int) -> None:
         walk = self._answered(message.req, sender)
@@ -205,12 +207,12 @@ class Schedule:
             self._advance(walk, 0, 0, sent_at_ms)
 
     def on_keys_are(self, sender: str, message: m.KeysAre, sent_at_ms: int) -> None:
-        self._patience.came(sender, message.req)
+        self._timeouts.on_page(sender, message.req)
         walk = self._answered(message.req, sender)
         if walk is not None:
             rows, before = walk.rows, walk.bytes
             if sent_at_ms - walk.asked_ms < WALK_TIMEOUT_MS:
-                self._patience.is_quick(sender)
+                self._timeouts.reset(sender)
             self._walks.on_keys_are(walk, message)
             if walk.copying:
                 self.stats["copied_rows"] += walk.rows - rows
@@ -219,13 +221,13 @@ class Schedule:
                 walk, len(message.want) + len(message.objs), walk.bytes - before, sent_at_ms
             )
 
-    def _advance(self, walk: Walk, rows: int, size: int, now_ms: int) -> None:
+    def _advance(self, walk: TreeWalk, rows: int, size: int, now_ms: int) -> None:
         if not walk.copying:
             self._throttle.charge_page(rows, size, now_ms)
-            self._go_on(walk, now_ms)
+            self._continue(walk, now_ms)
             return
-        self._copies.answered_by(walk, now_ms)
-        if walk.whole and walk.counts and not walk.moved:
+        self._copies.on_page(walk, now_ms)
+        if walk.is_complete and walk.counts and not walk.skipped:
             self._sync_status.remember(walk.partition, walk.peer)
 
     # --- timers
@@ -233,9 +235,9 @@ class Schedule:
     def next_due_ms(self, now_ms: int) -> int:
         """When a walk next times out, resumes or can start."""
         due = NEVER_MS
-        for walk in self._under_way.values():
+        for walk in self._in_flight.values():
             due = min(due, walk.due_ms)
-        for walk in self._resting:
+        for walk in self._waiting:
             due = min(due, max(walk.due_ms, self._free_ms(walk.partition, now_ms)))
         for name, peer in self._peers.items():
             if peer.differing and self._detector.state(name) == "up":

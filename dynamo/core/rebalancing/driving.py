@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo.core.antientropy.copying import Copy
+from dynamo.core.antientropy.copying import PartitionCopy
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
@@ -183,10 +183,10 @@ class Driver:
             self._confirmed(move, "", 0)
 
     def _is_copying(self, move: Move) -> bool:
-        copy = self._exchange.copies.of.get(move.partition)
+        copy = self._exchange.copies.by_partition.get(move.partition)
         return copy is not None and copy.walk is not None
 
-    def copied(self, copy: Copy) -> None:
+    def copied(self, copy: PartitionCopy) -> None:
         """Continue after `exchange` has completed the data transfer."""
         move = self.active.get(copy.partition)
         if move is not None and move.stage == COPY:

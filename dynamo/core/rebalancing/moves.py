@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.core.antientropy.copying import Copy
+from dynamo.core.antientropy.copying import PartitionCopy
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
@@ -240,7 +240,7 @@ class Moves:
     def _line(self, move: Move, others: int) -> reports.Transfer:
         ownership = move.task.ownership
         wanted = move.task.wanted if move.task.what == "propose" else ownership.next
-        copy = self._exchange.copies.of.get(move.partition)
+        copy = self._exchange.copies.by_partition.get(move.partition)
         gainer = next((name for name in wanted if name not in ownership.current), "")
         return {
             "what": move.task.what,
@@ -256,7 +256,7 @@ class Moves:
             "retry_ms": max(0, move.due_ms - self.now_ms) if move.stage != "copy" else 0,
         }
 
-    def _is_stalled(self, move: Move, copy: Copy | None) -> bool:
+    def _is_stalled(self, move: Move, copy: PartitionCopy | None) -> bool:
         """Return whether a move needs an operator's attention.
 
         A queued or copying move is not reported, so that operators do not cancel healthy moves. A
@@ -268,7 +268,7 @@ class Moves:
             move.stage != "wait" and self.now_ms - move.progress_ms > STALLED_TRY_MS
         )
 
-    def _why(self, move: Move, copy: Copy | None, others: int) -> str:
+    def _why(self, move: Move, copy: PartitionCopy | None, others: int) -> str:
         """Describe what a move is waiting for, or return "" if it is progressing normally."""
         if move.stage == "wait" and not move.tries:
             return f"queued behind {others} {'partition' if others == 1 else 'partitions'}"
@@ -293,14 +293,14 @@ class Moves:
                 return f"{who}, {count} of {len(names)} replicas must confirm the move"
         return ""
 
-    def _why_copying(self, copy: Copy) -> str:
+    def _why_copying(self, copy: PartitionCopy) -> str:
         if copy.walk is not None:
             if self._detector.state(copy.walk.peer) != UP:
                 return f"{_listed([copy.walk.peer])} down and was the transfer source"
             return f"copying from {copy.walk.peer}"
         if copy.retry:
             return f"{_listed(list(copy.retry))} still catching up"
-        left = [name for name in copy.allowed if name not in copy.met]
+        left = [name for name in copy.allowed if name not in copy.synced_with]
         return f"syncing with {left[0]}" if left else "more replicas must confirm the move first"
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.antientropy.merkle_diff import MerkleDiff
-from dynamo.core.antientropy.schedule import Schedule
+from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
@@ -359,7 +359,7 @@ def failed_commit_ignored(patcher: Patcher) -> None:
 )
 def owners_never_compare(patcher: Patcher) -> None:
     """Anti-entropy never runs, so replicas never recover missed writes."""
-    patcher.set(Schedule, "start", lambda self, now_ms: None)
+    patcher.set(WalkSchedule, "start", lambda self, now_ms: None)
 
 
 @bug("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)

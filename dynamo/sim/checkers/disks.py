@@ -479,7 +479,7 @@ class Counters(Checker):
 
 def _walks(exchange: Exchange) -> int:
     """Count the ordinary partition syncs in progress."""
-    return sum(1 for _ in exchange.schedule.ordinary())
+    return sum(1 for _ in exchange.schedule.repair_walks())
 
 
 class Bounds(Checker):

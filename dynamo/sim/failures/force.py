@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
-from dynamo.core.antientropy.schedule import Schedule
+from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -308,14 +308,14 @@ POINTS: dict[str, Point] = {
     ),
     "comparison lost": Point(ExchangeReplies, "on_roots", _dropped, 0.3),
     "page lost": Point(ExchangeReplies, "on_keys", _dropped, 0.3),
-    "page answer lost": Point(Schedule, "on_keys_are", _dropped, 0.2),
+    "page answer lost": Point(WalkSchedule, "on_keys_are", _dropped, 0.2),
     "nothing small": Point(replica, "SMALL_BYTES", _nothing_small, 1.0),
 }
 # These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {
     "tree forgotten": Point(Replica, "begin_step", _tree_forgotten, 0.01),
     "trees grow slowly": Point(tree_rebuild, "SLICE_ROWS", _few_rows, 1.0),
-    "leaves lost": Point(Schedule, "on_leaves", _dropped, 0.3),
+    "leaves lost": Point(WalkSchedule, "on_leaves", _dropped, 0.3),
     "parents lost": Point(ExchangeReplies, "on_parents", _dropped, 0.3),
 }
 # Reached only during ring changes, and so excluded from the points of ordinary seeds.

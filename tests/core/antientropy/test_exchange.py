@@ -402,8 +402,8 @@ def test_superseded_put_ids_are_requested_once_per_peer():
 def test_responses_match_recent_requests_in_any_order_and_old_ones_are_ignored():
     asked = Asked()
     for req in range(QUESTIONS_KEPT + 1):
-        asked.note("n2", req, [1, 2], sure=req > 3)
-    asked.note("n3", 0, [1], sure=True)
+        asked.note("n2", req, [1, 2], immediate=req > 3)
+    asked.note("n3", 0, [1], immediate=True)
     assert len(asked) == QUESTIONS_KEPT + 1, "the limit applies per peer"
     assert asked.answered("n2", 0) is None
     asked.forget(1)
