@@ -433,7 +433,7 @@ class Node:
         self.scanning.run()
         self.scrub.run(now_ms)
         self.changes.run(now_ms)
-        self.tree_rebuilder.run(now_ms, exchange.is_missed)
+        self.tree_rebuilder.run(now_ms, exchange.is_needed_for_quorum)
         self.gaps.tend()
         self.turn.awake = self._has_background_work()
         due_times: list[int | None]
@@ -461,10 +461,10 @@ class Node:
         unsynced = self.replica.identity.take_unsynced()
         if unsynced:
             for partition in unsynced:
-                exchange.watch(partition)
-            exchange.look_soon(now_ms, exchange.peer_progress.peers)
+                exchange.on_unsynced(partition)
+            exchange.sync_soon(now_ms, exchange.peer_progress.peers)
         if hints.needs_repair:
-            exchange.look_soon(now_ms, hints.needs_repair)
+            exchange.sync_soon(now_ms, hints.needs_repair)
             hints.needs_repair.clear()
         self.moves.run(now_ms)
         exchange.run(now_ms)

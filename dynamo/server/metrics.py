@@ -181,7 +181,7 @@ class NodeMetrics:
 
     def _replicas(self, status: reports.Status) -> Iterable[Family]:
         exchange = self._node.exchange
-        sums = exchange.peer_progress.sums(self._node.turn.now_ms)
+        sums = exchange.peer_progress.totals(self._node.turn.now_ms)
         yield _gauge("keys", "Keys stored on this node, including tombstones", status["keys"])
         text = "Longest time since a partition was verified as equal to another replica"
         yield _gauge("oldest_unverified_arc_age_seconds", text, sums["oldest_ms"] / 1000)

@@ -101,7 +101,9 @@ class Inspection:
         self._relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
         self._ring_name = ring_name
         self._began_ms = context.started_ms
-        ringview = RingView(self._config, self._cluster, changes.state, self._exchange.missed)
+        ringview = RingView(
+            self._config, self._cluster, changes.state, self._exchange.awaited_down_nodes
+        )
         self._callbacks = others
         self.auth_mode = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
@@ -251,7 +253,9 @@ class Inspection:
                 if equal_ms <= self._began_ms
             ]
             late += [partition for partition, immediate in peer.differing.items() if immediate]
-            open_.update({partition: None for partition in late if partition not in peer.moving})
+            open_.update(
+                {partition: None for partition in late if partition not in peer.skipped_rounds}
+            )
         open_.update(
             {walk.partition: None for walk in exchange.schedule.repair_walks() if walk.immediate}
         )

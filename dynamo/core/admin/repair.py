@@ -57,7 +57,7 @@ class RepairControl:
             "compare_bytes": stats["compare_bytes"],
             "leaves": stats["leaves_differed"],
             "unsynced": sorted(exchange.sync_status.open),
-            "missed": exchange.missed(exchange.sync_status.open),
+            "missed": exchange.awaited_down_nodes(exchange.sync_status.open),
             "scrub": self._scrub.report(),
             "lost": self._lost(),
             "gaps": self._gaps.view(),
@@ -103,7 +103,7 @@ class RepairControl:
         else:
             can = "pause, resume, rate, compare, read or accept"
             raise Refusal(f"unknown repair action {what!r}: expected {can}")
-        self._exchange.stir()
+        self._exchange.wake()
         return self._pace()
 
     def _rate(self, rate: Any) -> int:

@@ -29,7 +29,7 @@ from typing import Any
 
 from dynamo.core.antientropy.copying import PartitionCopies
 from dynamo.core.antientropy.merkle_diff import DIGEST_BYTES, WALK_TIMEOUT_MS, MerkleDiff
-from dynamo.core.antientropy.peer_progress import Asked, Peer, PeerProgress
+from dynamo.core.antientropy.peer_progress import PeerProgress, PeerSync, PendingComparisons
 from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
@@ -47,7 +47,7 @@ from dynamo.core.safety.sync_status import SyncStatus
 UNSYNCED_RETRY_MS = 500
 LATE_MS = 2_000
 ROUNDS_MAX = 8
-TAUGHT_MAX = 64  # maximum ownership records sent in reply to one response
+OWNERSHIPS_SENT_MAX = 64  # maximum ownership records sent in reply to one response
 
 
 class Exchange:
@@ -67,7 +67,7 @@ class Exchange:
         self.copies = PartitionCopies(context.config.transfer_bytes_per_s, context.started_ms)
         self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
-        self.asked = Asked()  # STATE and ROOTS
+        self.asked = PendingComparisons()  # STATE and ROOTS
         walks = MerkleDiff(context, self.sync_status.heard)
         self.schedule = WalkSchedule(context, self.copies, walks, self._reqs)
         self._due_ms = 0
@@ -89,19 +89,19 @@ class Exchange:
         if ownership is before:
             return
         self._followed[partition] = ownership
-        self.stir()
+        self.wake()
         self.peer_progress.follow(partition, before, ownership, now_ms)
         if ownership.ver != before.ver or ownership.phase != COPYING:
             self.copies.drop(partition)
         self.sync_status.follow(partition, before, ownership)
-        self._look_ready()
+        self._clear_ready()
 
-    def _look_ready(self) -> None:
+    def _clear_ready(self) -> None:
         # Only `run` sets `ready`, so that the event is emitted in the step that caused it.
         if self.sync_status.open:
             self.ready = False
 
-    def watch(self, partition: int) -> None:
+    def on_unsynced(self, partition: int) -> None:
         """Start tracking a partition that has become unsynced."""
         self.copies.restart(partition)
         if self._me not in self._table.owners(partition):
@@ -109,10 +109,10 @@ class Exchange:
         self.sync_status.doubt(partition)
         self.schedule.invalidate(partition)
         self.asked.forget(partition)
-        self._look_ready()
-        self.stir()
+        self._clear_ready()
+        self.wake()
 
-    def is_missed(self) -> bool:
+    def is_needed_for_quorum(self) -> bool:
         """Return whether this node's unsynced partitions could leave reads short of a quorum.
 
         False if all other nodes are up and synced and reads do not need every replica.
@@ -127,7 +127,7 @@ class Exchange:
     def review(self) -> None:
         """Re-evaluate sync status after a membership change or forced removal."""
         self.sync_status.review()
-        self.stir()
+        self.wake()
 
     # --- rounds -------------------------------------------------------------------------------
 
@@ -136,16 +136,16 @@ class Exchange:
         for name in peers:
             if name in self._peers:
                 self._peers[name].due_ms = 0
-                self.stir()
+                self.wake()
 
     def hurry_all(self) -> None:
         self.hurry(list(self._peers))
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Check for work in the next step, regardless of timers."""
-        self.peer_progress.stir()
+        self.peer_progress.wake()
 
-    def look_soon(self, now_ms: int, names: Iterable[str]) -> None:
+    def sync_soon(self, now_ms: int, names: Iterable[str]) -> None:
         """Sync with these peers soon, or once they are up.
 
         Calls are coalesced, because every rejected hint triggers one.
@@ -153,10 +153,10 @@ class Exchange:
         soon_ms = now_ms + UNSYNCED_RETRY_MS
         for name in names:
             peer = self._peers.get(name)
-            if peer is not None and max(peer.due_ms, peer.whole_ms) > soon_ms:
+            if peer is not None and max(peer.due_ms, peer.full_due_ms) > soon_ms:
                 peer.due_ms = min(peer.due_ms, soon_ms)
-                peer.whole_ms = min(peer.whole_ms, soon_ms)
-                self.stir()
+                peer.full_due_ms = min(peer.full_due_ms, soon_ms)
+                self.wake()
 
     def compare(self, partition_ids: list[int], now_ms: int) -> None:
         """Sync these partitions with all their replicas immediately."""
@@ -170,7 +170,7 @@ class Exchange:
         ownership = self._table.ownerships[partition]
         stay = () if gaining(ownership) else ownership.next
         self.copies.allow(partition, peer, needed, stay)
-        self.stir()
+        self.wake()
 
     def run(self, now_ms: int) -> None:
         """Start the rounds that are due and advance the tree walks."""
@@ -193,9 +193,9 @@ class Exchange:
         """Send a peer any comparison that is due: of all, deferred or unsynced partitions."""
         peer = self._peers[name]
         if now_ms < peer.due_ms:
-            if now_ms >= peer.late_ms:
-                peer.late_ms = NEVER_MS
-                self._send_roots(name, list(peer.doubtful), False)
+            if now_ms >= peer.recheck_ms:
+                peer.recheck_ms = NEVER_MS
+                self._send_roots(name, list(peer.deferred), False)
             return
         hurried = peer.due_ms == 0
         wait_ms = self._config.exchange_ms
@@ -205,12 +205,12 @@ class Exchange:
             if self.sync_status.lacks(partition, name)
         ]
         peer.due_ms = now_ms + (min(wait_ms, UNSYNCED_RETRY_MS) if lacking else wait_ms)
-        if lacking and not hurried and now_ms < peer.whole_ms:
+        if lacking and not hurried and now_ms < peer.full_due_ms:
             # Comparing all partitions twice a second would block clients for 5 ms each time.
             self._send_roots(name, lacking, False)
             return
-        peer.whole_ms = now_ms + wait_ms
-        if lacking or hurried or peer.doubtful:
+        peer.full_due_ms = now_ms + wait_ms
+        if lacking or hurried or peer.deferred:
             self._send_roots(name, list(peer.partition_ids), hurried)
         else:
             partition_ids, state = self.peer_progress.state(peer)
@@ -218,7 +218,7 @@ class Exchange:
             wait_ms = self._config.background_timeout_ms
             self._outbox.append((name, m.State(req, wait_ms, state)))
 
-    def missed(self, partition_ids: Iterable[int]) -> dict[str, int]:
+    def awaited_down_nodes(self, partition_ids: Iterable[int]) -> dict[str, int]:
         """For each down node, the number of unsynced partitions that are waiting for it."""
         awaited = self.sync_status.awaited(partition_ids)
         return {x: awaited[x] for x in sorted(awaited) if self._detector.state(x) == DOWN}
@@ -235,13 +235,13 @@ class Exchange:
         as equal, and this replica as synced, without any rows being compared.
         """
         known = [partition for partition in partition_ids if self._replica.trees.known(partition)]
-        self._put_roots(self._note_sent(name, known, immediate), name, known, False)
+        self._emit_roots(self._note_sent(name, known, immediate), name, known, False)
 
-    def _put_roots(self, req: int, name: str, partition_ids: list[int], new: bool) -> None:
-        trees, evidence = self._replica.trees, self.sync_status
+    def _emit_roots(self, req: int, name: str, partition_ids: list[int], new: bool) -> None:
+        trees, sync_status = self._replica.trees, self.sync_status
         asked = [
-            [partition, trees.root(partition), int(new or evidence.unheard(partition, name))]
-            if new or partition in evidence.open
+            [partition, trees.root(partition), int(new or sync_status.unheard(partition, name))]
+            if new or partition in sync_status.open
             else [partition, trees.root(partition)]
             for partition in partition_ids
         ]
@@ -254,7 +254,7 @@ class Exchange:
         ).items():
             req = next(self._reqs)
             self.copies.asked(req, peer, copies, now_ms + WALK_TIMEOUT_MS)
-            self._put_roots(req, peer, [copy.partition for copy in copies], True)
+            self._emit_roots(req, peer, [copy.partition for copy in copies], True)
         for walk in self.copies.walks(now_ms):
             self.schedule.ask(walk, now_ms)
         for copy in self.copies.take_completed():
@@ -264,13 +264,13 @@ class Exchange:
 
     # --- responses
 
-    def _answered(self, req: int, sender: str) -> tuple[list[int], bool, Peer | None]:
+    def _answered(self, req: int, sender: str) -> tuple[list[int], bool, PeerSync | None]:
         """Return (partitions, sure, peer) for a response. The peer is None if it is stale."""
-        found, peer = self.asked.answered(sender, req), self._peers.get(sender)
-        if found is None or peer is None:
+        pending, peer = self.asked.answered(sender, req), self._peers.get(sender)
+        if pending is None or peer is None:
             return [], False, None
-        partition_ids, immediate = found
-        self.stir()
+        partition_ids, immediate = pending
+        self.wake()
         return (
             [partition for partition in partition_ids if partition in peer.partition_ids],
             immediate,
@@ -293,21 +293,23 @@ class Exchange:
             # `sync_status` is not updated: an unsynced replica also needs the put ids and ballots,
             # which only ROOTS_ARE carries.
             peer.partition_ids[partition] = sent_at_ms
-            peer.moving.pop(partition, None)
+            peer.skipped_rounds.pop(partition, None)
             peer.keys.pop(partition, None)
 
     def on_roots_are(self, sender: str, message: m.RootsAre, sent_at_ms: int) -> None:
         differ = {partition: None for partition in message.differing if type(partition) is int}
-        doubted = {partition: None for partition in message.unsynced if type(partition) is int}
+        peer_unsynced = {
+            partition: None for partition in message.unsynced if type(partition) is int
+        }
         missing = {partition: None for partition in message.unknown if type(partition) is int}
         self.sync_status.hear(sender, message.dead, self.copies.by_partition)
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
-            equal, evidence = copy.partition not in differ, copy.partition not in doubted
-            self.copies.on_roots(copy, sender, equal, evidence and known, sent_at_ms)  # M3: retried
-            if equal and evidence and known:
+            equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
+            self.copies.on_roots(copy, sender, equal, synced and known, sent_at_ms)  # M3: retried
+            if equal and synced and known:
                 self.sync_status.remember(copy.partition, sender)
-            self.stir()
+            self.wake()
         partition_ids, immediate, peer = self._answered(message.req, sender)
         if peer is None:
             return
@@ -316,7 +318,7 @@ class Exchange:
             if partition in missing or not self._replica.trees.known(partition):
                 continue  # M3
             peer.unsynced.pop(partition, None)
-            if partition in doubted:
+            if partition in peer_unsynced:
                 peer.unsynced[partition] = None
             if partition in other:
                 continue
@@ -329,27 +331,29 @@ class Exchange:
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
         other = self.sync_status.learn(sender, ballots)
-        for partition in list(other)[:TAUGHT_MAX]:
+        for partition in list(other)[:OWNERSHIPS_SENT_MAX]:
             ownership = self._table.ownerships[partition]
             current, next_owners = list(ownership.current), list(ownership.next)
-            lesson = m.Register(next(self._reqs), partition, *ownership[:3], current, next_owners)
-            self._outbox.append((sender, lesson))
+            update = m.Register(next(self._reqs), partition, *ownership[:3], current, next_owners)
+            self._outbox.append((sender, update))
         return other
 
-    def _differs(self, name: str, peer: Peer, partition: int, immediate: bool, now_ms: int) -> None:
+    def _differs(
+        self, name: str, peer: PeerSync, partition: int, immediate: bool, now_ms: int
+    ) -> None:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
         lacks = self.sync_status.lacks(partition, name)
         first = (self._me < name) == (partition % 2 == 0)
-        if lacks or first or partition in peer.doubtful:
-            peer.doubtful.pop(partition, None)
-            often = peer.moving.get(partition, 0) >= ROUNDS_MAX
+        if lacks or first or partition in peer.deferred:
+            peer.deferred.pop(partition, None)
+            often = peer.skipped_rounds.get(partition, 0) >= ROUNDS_MAX
             peer.differing[partition] = (
                 peer.differing.get(partition, False) or immediate or lacks or often
             )
         else:
-            peer.doubtful[partition] = None
-            peer.late_ms = min(peer.late_ms, now_ms + LATE_MS)
+            peer.deferred[partition] = None
+            peer.recheck_ms = min(peer.recheck_ms, now_ms + LATE_MS)
 
     # --- timers
 

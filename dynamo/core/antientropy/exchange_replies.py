@@ -32,18 +32,18 @@ def read_page(
 
     Stops after PAGE_BYTES, because a page of large values could time out repeatedly.
     """
-    found: list[Row] = []
+    page: list[Row] = []
     size = 0
     for low, high in spans:
         at, high = max(low, start), min(high, end)
         if at >= high:
             continue
-        rows = replica.rows(at, high, limit - len(found), PAGE_BYTES - size)
-        found += rows
+        rows = replica.rows(at, high, limit - len(page), PAGE_BYTES - size)
+        page += rows
         size += sum([len(record) for _, record in rows])
-        if len(found) >= limit or size >= PAGE_BYTES:
-            return found, found[-1][0] + b"\0"
-    return found, end
+        if len(page) >= limit or size >= PAGE_BYTES:
+            return page, page[-1][0] + b"\0"
+    return page, end
 
 
 class ExchangeReplies:
@@ -69,18 +69,20 @@ class ExchangeReplies:
     def on_roots(self, sender: str, message: m.Roots, sent_at_ms: int) -> None:
         """Report which roots differ, plus put ids and ballots for an unsynced replica."""
         theirs = message.roots
-        trees, evidence = self._replica.trees, self._sync_status
+        trees, sync_status = self._replica.trees, self._sync_status
         try:
             unknown = [row[0] for row in theirs if not trees.known(row[0])]
             differing = [row[0] for row in theirs if trees.root(row[0]) != row[1]]
-            unsynced = [row[0] for row in theirs if not evidence.counts(row[0])]
-            ballots = [evidence.ballot(row[0]) for row in theirs if len(row) > 2]
+            unsynced = [row[0] for row in theirs if not sync_status.counts(row[0])]
+            ballots = [sync_status.ballot(row[0]) for row in theirs if len(row) > 2]
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
         except (TypeError, ValueError, LookupError):
             raise Malformed("ROOTS is a list of [arc, root]") from None
-        dead = [[partition, told] for partition, told in self._replica.ids.ids_of(new).items()]
-        answer = m.RootsAre(message.req, differing, unsynced, ballots, dead, unknown)
-        self._outbox.append((sender, answer))
+        superseded_ids = [
+            [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
+        ]
+        reply = m.RootsAre(message.req, differing, unsynced, ballots, superseded_ids, unknown)
+        self._outbox.append((sender, reply))
 
     def on_parents(self, sender: str, message: m.Parents, sent_at_ms: int) -> None:
         """Respond with the leaves under every parent that differs."""

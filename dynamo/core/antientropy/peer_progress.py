@@ -14,33 +14,33 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.ring import COPYING, Ownership
 from dynamo.core.rows.replica import Replica
 
-QUESTIONS_KEPT = 8  # pending requests remembered per peer
+REQUESTS_KEPT = 8  # pending requests remembered per peer
 
 
-class Peer:
+class PeerSync:
     """The partitions shared with one peer, and their sync state."""
 
     __slots__ = (
         "bytes",
+        "deferred",
         "differing",
-        "doubtful",
         "due_ms",
+        "full_due_ms",
         "keys",
-        "late_ms",
-        "moving",
         "partition_ids",
+        "recheck_ms",
+        "skipped_rounds",
         "unsynced",
-        "whole_ms",
     )
 
     def __init__(self) -> None:
         self.partition_ids: dict[int, int] = {}  # partition -> time last matched, or first shared
         self.due_ms = 0  # time of the next comparison, possibly of unsynced partitions only
-        self.whole_ms = 0  # time of the next comparison of all partitions
+        self.full_due_ms = 0  # time of the next comparison of all partitions
         self.differing: dict[int, bool] = {}  # partition to walk -> skip confirmation
-        self.doubtful: dict[int, None] = {}  # left for the peer to walk; rechecked at `late_ms`
-        self.late_ms = NEVER_MS
-        self.moving: dict[int, int] = {}  # partition -> consecutive rounds with skipped leaves
+        self.deferred: dict[int, None] = {}  # left for the peer to walk; rechecked at `recheck_ms`
+        self.recheck_ms = NEVER_MS
+        self.skipped_rounds: dict[int, int] = {}  # partition -> consecutive rounds
         self.unsynced: dict[int, None] = {}  # partitions that the peer reports as unsynced
         self.keys: dict[int, int] = {}  # partition -> rows that differed in the last walk
         self.bytes: dict[int, int] = {}  # partition -> object bytes exchanged since startup
@@ -48,12 +48,12 @@ class Peer:
     @property
     def next_ms(self) -> int:
         """When the next request to this peer is due."""
-        return min(self.due_ms, self.late_ms)
+        return min(self.due_ms, self.recheck_ms)
 
     def found_equal(self, partition: int, now_ms: int) -> None:
         """Record that a partition matches, and clear its pending work."""
         self.partition_ids[partition] = now_ms
-        for known in (self.differing, self.doubtful, self.moving, self.keys):
+        for known in (self.differing, self.deferred, self.skipped_rounds, self.keys):
             known.pop(partition, None)
 
 
@@ -71,12 +71,12 @@ class PeerProgress:
         self._me = context.name
         self._turn = context.turn
         self._trees = context.component(Replica).trees
-        self.peers: dict[str, Peer] = {}
+        self.peers: dict[str, PeerSync] = {}
         # True if something changed since `exchange` last checked for work. Most steps have none,
         # and need only test this flag.
         self.has_work = True
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Signal that there may be new work."""
         self.has_work = self._turn.awake = True
 
@@ -85,20 +85,20 @@ class PeerProgress:
         theirs, mine = partners(before), partners(ownership)
         for name in theirs if self._me in theirs else ():
             if name not in mine or self._me not in mine:
-                self._part(name, partition)
+                self._unshare(name, partition)
         for name in mine if self._me in mine else ():
             if name != self._me:
-                self.peers.setdefault(name, Peer()).partition_ids.setdefault(partition, now_ms)
+                self.peers.setdefault(name, PeerSync()).partition_ids.setdefault(partition, now_ms)
 
-    def _part(self, name: str, partition: int) -> None:
+    def _unshare(self, name: str, partition: int) -> None:
         peer = self.peers.get(name)
         if peer is None:
             return
         for known in (
             peer.partition_ids,
-            peer.doubtful,
+            peer.deferred,
             peer.differing,
-            peer.moving,
+            peer.skipped_rounds,
             peer.unsynced,
             peer.keys,
             peer.bytes,
@@ -107,7 +107,7 @@ class PeerProgress:
         if not peer.partition_ids:
             del self.peers[name]
 
-    def state(self, peer: Peer) -> tuple[list[int], bytes]:
+    def state(self, peer: PeerSync) -> tuple[list[int], bytes]:
         """The shared partitions with known trees, and one hash over their roots."""
         trees = self._trees
         partition_ids = sorted(
@@ -139,9 +139,9 @@ class PeerProgress:
             for name, peer in sorted(self.peers.items())
             for partition, at_ms in sorted(peer.partition_ids.items())
         ]
-        return {"pairs": pairs, **self.sums(now_ms)}
+        return {"pairs": pairs, **self.totals(now_ms)}
 
-    def sums(self, now_ms: int) -> reports.SyncTotals:
+    def totals(self, now_ms: int) -> reports.SyncTotals:
         """Totals over all peers: the longest time without a match, and pending differences."""
         peers = self.peers.values()
         oldest = [min(peer.partition_ids.values()) for peer in peers if peer.partition_ids]
@@ -152,7 +152,7 @@ class PeerProgress:
         }
 
 
-class Asked:
+class PendingComparisons:
     """Recent multi-partition requests that are awaiting a response.
 
     Several are kept per peer. Otherwise a peer slower than the request interval could never
@@ -170,7 +170,7 @@ class Asked:
         """Record a sent request."""
         sent = self._sent.setdefault(name, {})
         sent[req] = partition_ids, immediate
-        if len(sent) > QUESTIONS_KEPT:
+        if len(sent) > REQUESTS_KEPT:
             del sent[next(iter(sent))]
 
     def answered(self, name: str, req: int) -> tuple[list[int], bool] | None:

@@ -19,7 +19,7 @@ from dynamo.core.antientropy.merkle_diff import (
     PeerTimeouts,
     TreeWalk,
 )
-from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
+from dynamo.core.antientropy.peer_progress import PeerProgress, PeerSync
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
@@ -91,7 +91,7 @@ class WalkSchedule:
                         TreeWalk(name, partition, waiting[name].differing.pop(partition)), now_ms
                     )
 
-    def _next_partitions(self, name: str, peer: Peer, walked: dict[int, None]) -> list[int]:
+    def _next_partitions(self, name: str, peer: PeerSync, walked: dict[int, None]) -> list[int]:
         """Order the partitions to walk with a peer: unsynced first, then least recently matched.
 
         Otherwise, in a busy ring, a restarted node's readiness would wait behind hundreds of
@@ -160,7 +160,7 @@ class WalkSchedule:
         partition, peer = walk.partition, self._peers[walk.peer]
         peer.bytes[partition] = peer.bytes.get(partition, 0) + walk.bytes
         if walk.skipped:
-            peer.moving[partition] = peer.moving.get(partition, 0) + 1
+            peer.skipped_rounds[partition] = peer.skipped_rounds.get(partition, 0) + 1
             return
         if not walk.counts:
             peer.unsynced[partition] = None
@@ -197,7 +197,7 @@ class WalkSchedule:
             return None
         del self._in_flight[req]
         self._silent.pop(sender, None)
-        self._peer_progress.stir()
+        self._peer_progress.wake()
         return walk if self._is_needed(walk) else None
 
     def on_leaves(self, sender: str, message: m.Leaves, sent_at_ms: int) -> None:
@@ -245,7 +245,7 @@ class WalkSchedule:
                 due = min(due, free_ms) if free_ms > now_ms else due
         return due
 
-    def _urgent(self, peer: Peer) -> bool:
+    def _urgent(self, peer: PeerSync) -> bool:
         """Return whether repair is paused but an unsynced partition must be walked anyway."""
         return self._throttle.paused and any(
             partition in self._sync_status.open for partition in peer.differing

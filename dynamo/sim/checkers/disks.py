@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.core.antientropy.exchange import Exchange
-from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
+from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
@@ -500,7 +500,7 @@ class Bounds(Checker):
             or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
             or len(hint_delivery._in_flight) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
-            or len(exchange.asked) > QUESTIONS_KEPT * peers
+            or len(exchange.asked) > REQUESTS_KEPT * peers
             or len(replica.superseded_ids) > config.ids_max + len(replica.ids._still_stored)
             or len(node.events) > EVENTS_MAX
         ):

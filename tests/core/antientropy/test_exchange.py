@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT, Asked
+from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT, PendingComparisons
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.base.throttle import RepairThrottle
@@ -208,10 +208,12 @@ def test_two_wiped_replicas_do_not_mark_each_other_synced():
     assert not hand.nodes[b].ready
     assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
     exchange = hand.nodes[a].exchange
-    assert exchange.missed([hand.partition()]) == {c: 1}, "the missing replica is reported"
+    assert exchange.awaited_down_nodes([hand.partition()]) == {c: 1}, (
+        "the missing replica is reported"
+    )
     hand.start(c)
     hand.run(2500)
-    assert exchange.missed(range(hand.config.partitions)) == {}
+    assert exchange.awaited_down_nodes(range(hand.config.partitions)) == {}
     assert hand.nodes[a].ready
     assert hand.read(a, r=1) == ["v1"]
 
@@ -302,7 +304,7 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
         hand.nodes[name].cluster.adopt(partition, coming)
     hand.kill(other)
     hand.nodes[a].replica.identity.set_synced(partition, False)
-    hand.nodes[a].exchange.watch(partition)
+    hand.nodes[a].exchange.on_unsynced(partition)
     hand.nodes[a].exchange.hurry_all()
     hand.run(1500)
     assert not hand.nodes[a].replica.identity.synced(partition)
@@ -400,14 +402,14 @@ def test_superseded_put_ids_are_requested_once_per_peer():
 
 
 def test_responses_match_recent_requests_in_any_order_and_old_ones_are_ignored():
-    asked = Asked()
-    for req in range(QUESTIONS_KEPT + 1):
+    asked = PendingComparisons()
+    for req in range(REQUESTS_KEPT + 1):
         asked.note("n2", req, [1, 2], immediate=req > 3)
     asked.note("n3", 0, [1], immediate=True)
-    assert len(asked) == QUESTIONS_KEPT + 1, "the limit applies per peer"
+    assert len(asked) == REQUESTS_KEPT + 1, "the limit applies per peer"
     assert asked.answered("n2", 0) is None
     asked.forget(1)
-    assert asked.answered("n2", QUESTIONS_KEPT) == ([2], True)
+    assert asked.answered("n2", REQUESTS_KEPT) == ([2], True)
     assert asked.answered("n2", 2) == ([2], False)
     assert asked.answered("n2", 2) is None, "a duplicate response is ignored"
     assert asked.answered("n3", 0) == ([], True)
@@ -461,7 +463,7 @@ def test_least_recently_synced_partition_is_repaired_first():
     ages = {partition: (partition * 5) % 8 for partition in peer.partition_ids}
     peer.partition_ids.update(ages)
     peer.differing.update(dict.fromkeys(ages, True))
-    exchange.stir()
+    exchange.wake()
     hand.sent.clear()
     hand.run(60)
     asked = [
@@ -480,7 +482,7 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
     peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     last = max(peer.partition_ids)
     exchange.sync_status.doubt(last)
-    exchange.stir()
+    exchange.wake()
     hand.sent.clear()
     hand.run(20)
     asked = [
@@ -498,7 +500,7 @@ def test_only_unsynced_partitions_are_compared_between_rounds():
     exchange = hand.nodes["n1"].exchange
     hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
     hand.nodes["n1"].replica.identity.set_synced(3, False)
-    exchange.watch(3)
+    exchange.on_unsynced(3)
     exchange.hurry_all()
     hand.run(4)
     hand.sent.clear()
@@ -542,7 +544,7 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     for _ in range(200):
         exchange.throttle.record_queue_delay(20, hand.now)
     exchange.throttle.charge_page(0, 1 << 14, hand.now)  # use up the budget saved while idle
-    exchange.stir()
+    exchange.wake()
     steps = []
     for _ in range(2_000):
         hand.sent.clear()

@@ -156,7 +156,7 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     trees = hand.nodes["n1"].replica.trees
     storage_keys = [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
     trees.start_rebuild(0)
-    hand.nodes["n1"].exchange.stir()
+    hand.nodes["n1"].exchange.wake()
     while trees.rebuilding[0].at <= storage_keys[0]:
         hand.run(1)
     assert storage_keys[100] < trees.rebuilding[0].at < storage_keys[500]

@@ -56,7 +56,7 @@ def test_response_requested_before_becoming_unsynced_is_ignored():
     hand.run(5)
     assert hand.held
     node.replica.identity.set_synced(hand.partition(), False)
-    node.exchange.watch(hand.partition())
+    node.exchange.on_unsynced(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
     hand.release()
     hand.run(5)

@@ -283,7 +283,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
         hand.isolate("n1")  # so that it cannot sync
         for partition in range(node.config.partitions):
             node.replica.identity.set_synced(partition, False)
-            node.exchange.watch(partition)
+            node.exchange.on_unsynced(partition)
         if others_too:
             node.throttle.set_rate(node.throttle.rate // 100)
             node.exchange.peer_progress.peers["n2"].unsynced[0] = None
@@ -308,7 +308,7 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     node = hand.nodes["n1"]
     assert node.replica.trees.unknown
     node.replica.identity.set_synced(0, False)
-    node.exchange.watch(0)
+    node.exchange.on_unsynced(0)
     hand.run(3_000)
     assert not node.replica.identity.synced(0)
     monkeypatch.undo()
@@ -328,7 +328,7 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.start("n1")
     node.replica.identity.set_synced(0, False)
-    node.exchange.watch(0)
+    node.exchange.on_unsynced(0)
     let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
     hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
     hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)

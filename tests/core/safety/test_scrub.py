@@ -62,7 +62,7 @@ def test_scrub_can_be_hurried_and_paused():
     hand.run(200)
     assert scrub.hurried
     scrub.paused = False
-    hand.nodes["n3"].exchange.stir()  # as an operator's request does
+    hand.nodes["n3"].exchange.wake()  # as an operator's request does
     hand.run(6 * SLICE_MS)
     assert not scrub.hurried
     assert scrub.stats["rot_scrubbed"] == 1
