@@ -15,7 +15,7 @@
     Rollback, Duplicates   detection of outdated disks and cloned nodes
     RowHandover, Returning rows left on former replicas and removed nodes
     TombstoneGC            garbage collection
-    Scrub, Gaps            corruption and lost rows
+    Scrub, LostRows        corruption and lost rows
     ChangeHandler          operator commands
     Inspection             status queries
 
@@ -49,7 +49,7 @@ from dynamo.core.admin.inspection import Inspection, StatusCallbacks
 from dynamo.core.admin.repair import RepairControl
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
-from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.antientropy.gaps import LostRows
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.background_requests import REQUEST_ID_BITS
@@ -224,7 +224,7 @@ class Node:
     def _build_admin(self, context: NodeContext, ring_name: str) -> None:
         """Create the administrative components, and the list of background timers."""
         self.replica.begin_step(context.started_ms)
-        self.gaps = context.add(Gaps(context))
+        self.lost_rows = context.add(LostRows(context))
         repair = context.add(RepairControl(context))
         handlers: Handlers = {"repair": repair.change, "aside": self.quarantined_keys.change}
         self.changes = context.add(ChangeHandler(context, handlers))
@@ -232,7 +232,7 @@ class Node:
             identity=self._identity,
             gossip=self.gossip.report,
             repair=repair.view,
-            gaps=self.gaps.view,
+            lost_rows=self.lost_rows.view,
             deleted=self.tombstone_gc.view,
             deleted_key=self.tombstone_gc.key,
             quarantined_keys=self.quarantined_keys.page,
@@ -285,7 +285,7 @@ class Node:
 
     def _handle_lost_rows(self) -> None:
         """Process the rows that the disk has lost, and schedule their repair."""
-        self.gaps.run()
+        self.lost_rows.run()
         self._background_due_ms = self._now_ms
 
     @staticmethod
@@ -434,7 +434,7 @@ class Node:
         self.scrub.run(now_ms)
         self.changes.run(now_ms)
         self.tree_rebuilder.run(now_ms, exchange.is_needed_for_quorum)
-        self.gaps.tend()
+        self.lost_rows.update_counts()
         self.turn.awake = self._has_background_work()
         due_times: list[int | None]
         if self.replica.trust.in_doubt:  # the other components wait, even if due
@@ -516,7 +516,7 @@ class Node:
     def close(self) -> None:
         """Make everything durable before the store is closed; no step may follow."""
         if self.replica.has_lost_rows:
-            self.gaps.run()
+            self.lost_rows.run()
         self.tree_rebuilder.save()
         self._store.commit(sync=True)
 

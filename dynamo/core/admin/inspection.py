@@ -73,7 +73,7 @@ class StatusCallbacks(NamedTuple):
     identity: Callable[[], reports.Identity]
     gossip: Callable[[], reports.Gossip]
     repair: Callable[[], reports.Repair]
-    gaps: Callable[[], reports.Losses]
+    lost_rows: Callable[[], reports.Losses]
     deleted: Callable[[], reports.Tombstones]
     deleted_key: Callable[[bytes], reports.KeyTombstone | None]
     quarantined_keys: Callable[[str], reports.AsidePage | reports.Error]  # takes a page cursor
@@ -219,7 +219,7 @@ class Inspection:
             "deleted": self._callbacks.deleted(),
             "pending": len(self._operations.pending),
             "corrupt": len(replica.missing),
-            "gaps": self._callbacks.gaps(),
+            "gaps": self._callbacks.lost_rows(),
             **self._callbacks.identity(),
             "stats": dict(sorted(replica.stats.items())),
         }

@@ -20,7 +20,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
-from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.antientropy.gaps import LostRows
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
@@ -43,7 +43,7 @@ class RepairControl:
         self._table = context.component(OwnershipTable)
         self._exchange = context.component(Exchange)
         self._scrub = context.component(Scrub)
-        self._gaps = context.component(Gaps)
+        self._lost_rows = context.component(LostRows)
 
     def view(self) -> reports.Repair:
         """Return the statistics of all (partition, peer) pairs, and the rate limit."""
@@ -60,7 +60,7 @@ class RepairControl:
             "missed": exchange.awaited_down_nodes(exchange.sync_status.open),
             "scrub": self._scrub.report(),
             "lost": self._lost(),
-            "gaps": self._gaps.view(),
+            "gaps": self._lost_rows.view(),
         }
 
     def _lost(self) -> list[str]:
@@ -99,7 +99,7 @@ class RepairControl:
         elif what == "read":
             self._scrub.hurry()
         elif what == "accept":
-            self._gaps.accept()
+            self._lost_rows.accept()
         else:
             can = "pause, resume, rate, compare, read or accept"
             raise Refusal(f"unknown repair action {what!r}: expected {can}")

@@ -4,8 +4,8 @@ An unreadable block loses a range of rows. The store drops them and reports the 
 the call that found the corruption, possibly during a scan (see `storage.contract`). Recovery
 therefore has three stages:
 
-    hear      inside that call: marks partitions unsynced, and trees and put ids unknown, in memory
-    settle    before a missing row is treated as absent, and before each commit: persists the loss
+    on_loss   inside that call: marks partitions unsynced, and trees and put ids unknown, in memory
+    persist   before a missing row is treated as absent, and before each commit: persists the loss
     run       between steps: updates the hint index
 
 The lost keys are unknown, but the Merkle tree gives their number (`MerkleTrees.missing_rows`). By
@@ -72,17 +72,17 @@ UNCOUNTED = -1
 Loss = tuple[int, bytes, bytes | None]  # space, start, end
 
 
-class Gap(NamedTuple):
+class PartitionLoss(NamedTuple):
     """A partition's number of lost keys, or UNCOUNTED, and whether the loss is permanent."""
 
     keys: int
-    gone: bool
+    permanent: bool
 
 
-_decode = msgspec.msgpack.Decoder(dict[int, Gap]).decode
+_decode = msgspec.msgpack.Decoder(dict[int, PartitionLoss]).decode
 
 
-class Gaps:
+class LostRows:
     """Tracks a store's lost rows and their repair."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -93,24 +93,26 @@ class Gaps:
         self._exchange = context.component(Exchange)
         self._deletions = context.component(Deletions)
         self._partitions = self._cluster.table.partitions
-        self._heard: list[Loss] = []
+        self._reported: list[Loss] = []
         # Lost ranges of hints that have not been applied to the hint index yet.
-        self._unowed: list[tuple[bytes, bytes | None]] = []
-        self.partition_ids: dict[int, Gap] = _decode(context.store.get(META, KEY) or b"\x80")
+        self._lost_hint_ranges: list[tuple[bytes, bytes | None]] = []
+        self.partition_ids: dict[int, PartitionLoss] = _decode(
+            context.store.get(META, KEY) or b"\x80"
+        )
         # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
-        self._replica.handle_lost_rows = self.settle
+        self._replica.handle_lost_rows = self.persist
         self._starting = True  # losses reported now were found before any row was read
-        context.store.report_losses(self.hear)
+        context.store.report_losses(self.on_loss)
         self.run()
         self._starting = False
 
     # --- loss reports from the store
 
-    def hear(self, space: int, start: bytes, end: bytes | None) -> None:
+    def on_loss(self, space: int, start: bytes, end: bytes | None) -> None:
         """Record lost rows, so that the rest of the step does not treat them as absent."""
         replica = self._replica
-        self._heard.append((space, start, end))
+        self._reported.append((space, start, end))
         replica.has_lost_rows = True
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.mark_incomplete_in_memory()
@@ -120,10 +122,10 @@ class Gaps:
                     replica.trees.forget(partition)
                 elif space != CORRUPT:
                     replica.trees.begin(partition)
-                if space != TREES and not self._is_alone(partition):
+                if space != TREES and not self._is_sole_replica(partition):
                     replica.identity.mark_unsynced(partition)
 
-    def _is_alone(self, partition: int) -> bool:
+    def _is_sole_replica(self, partition: int) -> bool:
         """Return whether this node is the partition's only remaining replica."""
         cluster = self._cluster
         owners = cluster.table.owners(partition)
@@ -134,19 +136,19 @@ class Gaps:
 
     # --- persistence
 
-    def settle(self) -> None:
+    def persist(self) -> None:
         """Persist the effects of reported losses. Safe to call during any row read."""
         replica = self._replica
         settled: dict[int, Callable[[bytes, bytes | None], None]] = {
             OBJECTS: self._lose_rows,
             IDS: replica.ids.restore_ids,
-            EXPIRY: self._lose_lines,
+            EXPIRY: self._lose_expiry_entries,
             CORRUPT: self._lose_corrupt,
             PURGED: lambda start, end: self._deletions.lose(),
-            HINTS: lambda start, end: self._unowed.append((start, end)),
+            HINTS: lambda start, end: self._lost_hint_ranges.append((start, end)),
         }
-        while self._heard:
-            space, start, end = self._heard.pop(0)
+        while self._reported:
+            space, start, end = self._reported.pop(0)
             if space in (OBJECTS, HINTS, IDS):
                 replica.ids.persist_incomplete()
             if space in settled:
@@ -162,7 +164,7 @@ class Gaps:
     def _lose_rows(self, start: bytes, end: bytes | None) -> None:
         replica, partition_ids = self._replica, partitions_between(start, end, self._partitions)
         for partition in partition_ids:
-            if not self._is_alone(partition):
+            if not self._is_sole_replica(partition):
                 replica.identity.set_synced(partition, False)
             self._open(partition)
         if len(replica.identity.lost_prefixes) > LAPSED_MAX:
@@ -179,18 +181,18 @@ class Gaps:
         for storage_key, _ in list(self._store.scan(EXPIRY, start, end)):
             if self._store.get(OBJECTS, storage_key) is None:
                 replica.expiry_index.drop(storage_key)
-        self._keep()
+        self._save()
 
     def _open(self, partition: int) -> None:
-        known = self.partition_ids.get(partition, Gap(0, False))
+        known = self.partition_ids.get(partition, PartitionLoss(0, False))
         exact = self._replica.trees.unknown.get(partition) is not None
         self._counting.setdefault(partition, known.keys if exact else UNCOUNTED)
         self.partition_ids[partition] = known._replace(keys=UNCOUNTED)
 
-    def _lose_lines(self, start: bytes, end: bytes | None) -> None:
-        fading, trees = self._replica.expiry_index, self._replica.trees
+    def _lose_expiry_entries(self, start: bytes, end: bytes | None) -> None:
+        expiry_index, trees = self._replica.expiry_index, self._replica.trees
         partition_ids = partitions_between(start, end, self._partitions)
-        fading.lose(partition_ids)
+        expiry_index.lose(partition_ids)
         for partition in partition_ids:
             trees.start_rebuild(partition)
 
@@ -201,26 +203,26 @@ class Gaps:
                 self._store.put(CORRUPT, storage_key, b"")
         if self._starting:
             for partition in partitions_between(start, end, self._partitions):
-                if not self._is_alone(partition):
+                if not self._is_sole_replica(partition):
                     self._replica.identity.set_synced(partition, False)
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         self._store.put(META, KEY, msgspec.msgpack.encode(self.partition_ids))
 
     # --- between steps --------------------------------------------------------------------------
 
     def run(self) -> None:
         """Process all reported losses, including lost hints."""
-        self.settle()
-        while self._unowed:
-            start, end = self._unowed.pop()
+        self.persist()
+        while self._lost_hint_ranges:
+            start, end = self._lost_hint_ranges.pop()
             self._hints.handle_lost_range(start, end)
             for name in self._exchange.peer_progress.peers:
                 self._hints.request_repair(name)
-            self.settle()
+            self.persist()
         self._replica.has_lost_rows = False
 
-    def tend(self) -> None:
+    def update_counts(self) -> None:
         """Update the loss counts and find the partitions that have been repaired."""
         replica, trees = self._replica, self._replica.trees
         replica.expiry_index.finish(trees.rebuilding)
@@ -235,66 +237,70 @@ class Gaps:
                 self.partition_ids[partition] = self.partition_ids[partition]._replace(
                     keys=lost + trees.missing_rows.pop(partition, 0)
                 )
-        back: list[int] = []
-        for partition, gap in before.items():
-            if partition not in self._counting and (partition in counted or not gap.gone):
-                self._judge(partition, back)
-        if back:
-            replica.events.append(("rows back", _listed(back)))
-        gone = {partition: gap for partition, gap in self.partition_ids.items() if gap.gone}
-        if any(before[partition] != gap for partition, gap in gone.items()):
-            replica.events.append(("rows gone", _count(gone) + _listed(gone, " of")))
+        repaired: list[int] = []
+        for partition, loss in before.items():
+            if partition not in self._counting and (partition in counted or not loss.permanent):
+                self._classify(partition, repaired)
+        if repaired:
+            replica.events.append(("rows back", _listed(repaired)))
+        permanent = {
+            partition: loss for partition, loss in self.partition_ids.items() if loss.permanent
+        }
+        if any(before[partition] != loss for partition, loss in permanent.items()):
+            replica.events.append(("rows gone", _count(permanent) + _listed(permanent, " of")))
         if self.partition_ids != before:
-            self._keep()
+            self._save()
 
-    def _judge(self, partition: int, back: list[int]) -> None:
+    def _classify(self, partition: int, repaired: list[int]) -> None:
         """Classify a recounted partition as repaired, permanently lost or awaiting repair."""
-        keys, gone = self.partition_ids[partition]
+        keys, permanent = self.partition_ids[partition]
         if not keys:
             del self.partition_ids[partition]
-        elif gone or self._is_alone(partition):
-            self.partition_ids[partition] = Gap(keys, True)
+        elif permanent or self._is_sole_replica(partition):
+            self.partition_ids[partition] = PartitionLoss(keys, True)
         elif self._cluster.name not in self._cluster.table.owners(partition):
             del self.partition_ids[partition]
         elif self._exchange.sync_status.counts(partition):
             del self.partition_ids[partition]
-            back.append(partition)
+            repaired.append(partition)
 
     # --- operator interface
 
     def accept(self) -> None:
         """Stop reporting permanent losses that an operator has acknowledged."""
         self.partition_ids = {
-            partition: gap for partition, gap in self.partition_ids.items() if not gap.gone
+            partition: loss for partition, loss in self.partition_ids.items() if not loss.permanent
         }
-        self._keep()
+        self._save()
 
     def view(self) -> reports.Losses:
         """Report the lost keys, both recoverable and permanent."""
         return {
-            "healing": _told(
-                {partition: x for partition, x in self.partition_ids.items() if not x.gone}
+            "healing": _loss_report(
+                {partition: x for partition, x in self.partition_ids.items() if not x.permanent}
             ),
-            "gone": _told({partition: x for partition, x in self.partition_ids.items() if x.gone}),
+            "gone": _loss_report(
+                {partition: x for partition, x in self.partition_ids.items() if x.permanent}
+            ),
         }
 
 
-def _told(gaps: dict[int, Gap]) -> reports.Loss:
+def _loss_report(losses: dict[int, PartitionLoss]) -> reports.Loss:
     """Summarise losses. `counted` is true if `keys` is exact rather than a lower bound."""
-    counts = [gap.keys for gap in gaps.values()]
+    counts = [loss.keys for loss in losses.values()]
     return {
         "keys": sum(max(0, count) for count in counts),
         "counted": UNCOUNTED not in counts,
-        "arcs": sorted(gaps),
+        "arcs": sorted(losses),
     }
 
 
-def _count(gaps: dict[int, Gap]) -> str:
+def _count(losses: dict[int, PartitionLoss]) -> str:
     """Format the number of lost keys for a message."""
-    told = _told(gaps)
-    if not told["keys"]:
+    report = _loss_report(losses)
+    if not report["keys"]:
         return "an unknown number of keys"
-    return f"{told['keys']}{'' if told['counted'] else ' or more'} keys"
+    return f"{report['keys']}{'' if report['counted'] else ' or more'} keys"
 
 
 def _listed(partition_ids: Collection[int], how: str = "") -> str:

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.antientropy.gaps import LostRows
 from dynamo.core.antientropy.merkle_diff import MerkleDiff
 from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
@@ -249,21 +249,21 @@ def corrupt_taken_for_absent(patcher: Patcher) -> None:
 )
 def lost_rows_taken_for_absent(patcher: Patcher) -> None:
     """The keys in an unreadable block are reported as absent."""
-    patcher.set(Gaps, "_is_alone", lambda self, partition: True)
+    patcher.set(LostRows, "_is_sole_replica", lambda self, partition: True)
 
 
 @bug("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
 def trees_keep_lost_rows(patcher: Patcher) -> None:
     """The rows of an unreadable block remain in the Merkle tree."""
-    real = Gaps.hear
+    real = LostRows.on_loss
 
-    def hear(self: Gaps, space: int, start: bytes, end: bytes | None) -> None:
+    def hear(self: LostRows, space: int, start: bytes, end: bytes | None) -> None:
         trees = self._replica.trees
         self._replica.trees = MerkleTrees()
         real(self, space, start, end)
         self._replica.trees = trees
 
-    patcher.set(Gaps, "hear", hear)
+    patcher.set(LostRows, "on_loss", hear)
 
 
 @bug(

@@ -76,7 +76,7 @@ class Limits:
             (node := hosts[other].node) is not None
             and node.ready
             and not node.replica.has_lost_rows
-            and not node.gaps.partition_ids
+            and not node.lost_rows.partition_ids
             and not hosts[other].disk.still_rotten()
             for other in touched
         )

@@ -235,7 +235,7 @@ def test_interrupted_expiry_index_rebuild_completes_at_startup():
     store = hand.stores["n1"]
     store.damage(EXPIRY, *ALL)
     store.compact()
-    hand.nodes["n1"].gaps.run()
+    hand.nodes["n1"].lost_rows.run()
     store.commit()
     hand.kill("n1")
     assert hand.start("n1").replica.expiry_index.rows() == 1
