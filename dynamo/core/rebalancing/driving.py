@@ -36,7 +36,7 @@ from dynamo.core.safety.paxos import (
 )
 
 BACKOFF_MS, BACKOFF_MS_MAX = 50, 5_000
-AGAIN_MS = 3 * BACKOFF_MS_MAX
+REPROPOSAL_MS = 3 * BACKOFF_MS_MAX
 RESEND_MS, RESEND_MS_MAX = 300, 5_000
 
 
@@ -55,7 +55,7 @@ NEXT = {
 }
 
 
-class Task(NamedTuple):
+class MoveTask(NamedTuple):
     """An action on a partition, with its base ownership record and target replicas."""
 
     what: str
@@ -74,6 +74,7 @@ class Move:
         "due_ms",
         "gap_ms",
         "heard",
+        "ownership_sent",
         "partition",
         "progress_ms",
         "refusals",
@@ -83,11 +84,10 @@ class Move:
         "stage",
         "taken_ms",
         "task",
-        "taught",
         "tries",
     )
 
-    def __init__(self, partition: int, task: Task, now_ms: int) -> None:
+    def __init__(self, partition: int, task: MoveTask, now_ms: int) -> None:
         self.partition = partition
         self.task = task
         self.stage = WAIT
@@ -109,12 +109,12 @@ class Move:
         self.attempt: Attempt | None = None
         self.confirmed: dict[str, None] = {}
         self.refusals: dict[str, int] = {}  # name -> refusal code
-        self.taught: dict[str, None] = {}
+        self.ownership_sent: dict[str, None] = {}
         self.heard: dict[str, None] = {}  # nodes that responded, including with a refusal
         self.gap_ms = RESEND_MS
 
 
-class Driver:
+class MoveDriver:
     """A node's active, queued and retrying moves."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -133,11 +133,11 @@ class Driver:
         self.now_ms = context.started_ms
         self.has_work = True  # `moves` must look for work again
         # partition -> (replicas last proposed, consecutive proposals of them, time)
-        self._begun: dict[int, tuple[tuple[str, ...], int, int]] = {}
+        self._proposed: dict[int, tuple[tuple[str, ...], int, int]] = {}
         self.active: dict[int, Move] = {}
         self.waiting: dict[int, Move] = {}
 
-    def queue(self, partition: int, task: Task, before: Move | None) -> None:
+    def queue(self, partition: int, task: MoveTask, before: Move | None) -> None:
         """Queue a task. `before` is this node's previous work on the partition.
 
         A task just undone by another node backs off. Otherwise nodes with different goals would
@@ -146,15 +146,15 @@ class Driver:
         move = self.waiting[partition] = Move(partition, task, self.now_ms)
         if before is not None:
             move.round = before.round
-        again = self._begun_before(partition, task.wanted) if task.what == "propose" else 0
+        again = self._times_proposed(partition, task.wanted) if task.what == "propose" else 0
         if again:
             move.tries = again
             move.due_ms = self.now_ms + self._pause_ms(again - 1)
 
-    def _begun_before(self, partition: int, wanted: tuple[str, ...]) -> int:
+    def _times_proposed(self, partition: int, wanted: tuple[str, ...]) -> int:
         """Return how many consecutive times this node has recently proposed these replicas."""
-        before, count, at_ms = self._begun.get(partition, ((), 0, 0))
-        return count if wanted and before == wanted and self.now_ms - at_ms < AGAIN_MS else 0
+        before, count, at_ms = self._proposed.get(partition, ((), 0, 0))
+        return count if wanted and before == wanted and self.now_ms - at_ms < REPROPOSAL_MS else 0
 
     def start(self, move: Move) -> None:
         """Start or restart a task."""
@@ -191,7 +191,7 @@ class Driver:
         move = self.active.get(copy.partition)
         if move is not None and move.stage == COPY:
             move.rows, move.bytes = copy.rows, copy.bytes
-            self._agree(move)
+            self._request_switch(move)
 
     def _fail(self, move: Move) -> None:
         """Retry with growing backoff, so that a competing proposer can finish."""
@@ -210,10 +210,10 @@ class Driver:
 
     # --- requests
 
-    def _electors(self, ownership: Ownership) -> list[str]:
+    def _voters(self, ownership: Ownership) -> list[str]:
         return rules.electors(ownership.current, self._cluster.is_force_removed)
 
-    def _fence(self, ownership: Ownership) -> int:
+    def _move_quorum(self, ownership: Ownership) -> int:
         return rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
@@ -223,7 +223,9 @@ class Driver:
         move.due_ms = due_ms
         self.has_work = self._cluster.turn.awake = True
 
-    def _teach(self, name: str, partition: int, ownership: Ownership, req: int = 0) -> None:
+    def _send_ownership(
+        self, name: str, partition: int, ownership: Ownership, req: int = 0
+    ) -> None:
         """Send an ownership record, preceded by its goal.
 
         Otherwise a replica that does not know the goal yet would consider the move obsolete and
@@ -240,19 +242,19 @@ class Driver:
         """Learn a goal from the node driving the move, without waiting for gossip."""
         self._cluster.merge(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
-    def _ask_electors(self, move: Move, ownership: Ownership, question: m.Promise | m.Vote) -> None:
+    def _ask_voters(self, move: Move, ownership: Ownership, request: m.Promise | m.Vote) -> None:
         """Send a request to all voters. This node goes last, because it responds synchronously."""
-        names = self._electors(ownership)
+        names = self._voters(ownership)
         for name in names:
             if name != self._me:
-                self._outbox.append((name, question))
+                self._outbox.append((name, request))
         if self._me in names:
-            if isinstance(question, m.Promise):
-                self.on_promised(self._me, self._elector.promise(question), self.now_ms)
+            if isinstance(request, m.Promise):
+                self.on_promised(self._me, self._elector.promise(request), self.now_ms)
             else:
-                self.on_voted(self._me, self._elector.vote(question), self.now_ms)
+                self.on_voted(self._me, self._elector.vote(request), self.now_ms)
 
-    def _create(self, move: Move, ownership: Ownership) -> None:
+    def _publish(self, move: Move, ownership: Ownership) -> None:
         """Persist a newly decided ownership record and send it to the nodes involved."""
         partition = move.partition
         move.clear(0, self.now_ms)
@@ -272,7 +274,7 @@ class Driver:
                 )
             )
         for name in names:
-            self._teach(name, partition, ownership)
+            self._send_ownership(name, partition, ownership)
 
     # --- propose ------------------------------------------------------------------------------
 
@@ -293,8 +295,8 @@ class Driver:
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)
         self.stats["moves_proposed"] += 1
-        question = m.Promise(move.req, move.partition, target.ver, *base.epoch)
-        self._ask_electors(move, base, question)
+        request = m.Promise(move.req, move.partition, target.ver, *base.epoch)
+        self._ask_voters(move, base, request)
         self._decide(move)
 
     def _decide(self, move: Move) -> None:
@@ -302,9 +304,9 @@ class Driver:
         attempt = move.attempt
         if attempt is None or self.active.get(move.partition) is not move:
             return
-        base, count = attempt.base, self._fence(attempt.base)
+        base, count = attempt.base, self._move_quorum(attempt.base)
         if not attempt.enough(count):
-            left = [name for name in self._electors(base) if name not in move.refusals]
+            left = [name for name in self._voters(base) if name not in move.refusals]
             if len(left) < count:
                 self._fail(move)
             return
@@ -314,9 +316,9 @@ class Driver:
             self._begin_votes(move, attempt)
         else:
             self.stats["moves_rolled_on" if not attempt.kill else "moves_begun"] += 1
-            count = self._begun_before(move.partition, attempt.target.next)
-            self._begun[move.partition] = attempt.target.next, count + 1, self.now_ms
-            self._create(move, attempt.result())
+            count = self._times_proposed(move.partition, attempt.target.next)
+            self._proposed[move.partition] = attempt.target.next, count + 1, self.now_ms
+            self._publish(move, attempt.result())
 
     def _begin_votes(self, move: Move, attempt: Attempt) -> None:
         taken_ms = move.taken_ms
@@ -324,16 +326,16 @@ class Driver:
         move.taken_ms = taken_ms
         move.attempt = attempt
         base, ballot = attempt.base, attempt.target.ver
-        question = m.Vote(move.req, move.partition, base.ver, ballot, attempt.kill)
-        self._ask_electors(move, base, question)
+        request = m.Vote(move.req, move.partition, base.ver, ballot, attempt.kill)
+        self._ask_voters(move, base, request)
         self._decide(move)
 
     def _refused(self, move: Move, name: str, code: int, ballot: int, again: Message) -> None:
         """Record a refusal. A node that is behind is first sent the record and asked once more."""
         move.round = max(move.round, min(ballot >> ring.BALLOT_BITS, move.round + JUMP_MAX))
-        if code == BEHIND and name not in move.taught:
-            move.taught[name] = None
-            self._teach(name, move.partition, move.task.ownership)
+        if code == BEHIND and name not in move.ownership_sent:
+            move.ownership_sent[name] = None
+            self._send_ownership(name, move.partition, move.task.ownership)
             self._outbox.append((name, again))
         else:
             move.refusals[name] = code
@@ -344,7 +346,7 @@ class Driver:
             return
         attempt = move.attempt
         move.heard[sender] = None
-        if sender not in self._electors(attempt.base) or sender in attempt.promises:
+        if sender not in self._voters(attempt.base) or sender in attempt.promises:
             return
         if message.code == YES:
             attempt.promised(
@@ -353,8 +355,8 @@ class Driver:
                 int(bool(message.voted_ballot and not message.voted_ver)),
             )
         else:
-            question = m.Promise(message.req, message.arc, attempt.target.ver, *attempt.base.epoch)
-            self._refused(move, sender, message.code, message.ballot, question)
+            request = m.Promise(message.req, message.arc, attempt.target.ver, *attempt.base.epoch)
+            self._refused(move, sender, message.code, message.ballot, request)
         self._decide(move)
 
     # --- copy and switch ----------------------------------------------------------------------
@@ -364,8 +366,8 @@ class Driver:
         self._begin(move, CONFIRM, self.now_ms + RESEND_MS)
         ownership = move.task.ownership
         for name in self._table.writers(move.partition):
-            self._teach(name, move.partition, ownership, move.req)
-        if self._me in self._electors(ownership):
+            self._send_ownership(name, move.partition, ownership, move.req)
+        if self._me in self._voters(ownership):
             self._confirmed(move, self._me, self._ballots.confirmed_under(move.partition))
         if move.stage == CONFIRM:
             self._confirmed(move, "", 0)
@@ -385,56 +387,58 @@ class Driver:
             move.confirmed[name] = None
             move.progress_ms = self.now_ms
         if move.stage == COPY:
-            self._exchange.allow(move.partition, "" if barred else name, self._need(ownership))
+            self._exchange.allow(
+                move.partition, "" if barred else name, self._sources_needed(ownership)
+            )
             return
-        if len(move.confirmed) >= self._fence(ownership):
-            self._known(move)
+        if len(move.confirmed) >= self._move_quorum(ownership):
+            self._on_quorum_confirmed(move)
         elif NO in move.refusals.values():
             refused = sum(code == NO for code in move.refusals.values())
-            if len(self._electors(ownership)) - refused < self._fence(ownership):
+            if len(self._voters(ownership)) - refused < self._move_quorum(ownership):
                 self._propose(move, ownership.next)
 
-    def _need(self, ownership: Ownership) -> int:
+    def _sources_needed(self, ownership: Ownership) -> int:
         return rules.need(self._config, ownership.current, self._cluster.is_force_removed, self._me)
 
-    def _known(self, move: Move) -> None:
+    def _on_quorum_confirmed(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""
         ownership = move.task.ownership
         if ownership.phase == SWITCHED:
             self.stats["moves_done"] += 1
-            self._create(move, ring.advanced(ownership))
+            self._publish(move, ring.advanced(ownership))
             return
         synced = self._replica.identity.synced(move.partition)
         if rules.gaining(ownership) == self._me:
             if synced:  # the transfer completed before a restart
-                self._agree(move)
+                self._request_switch(move)
                 return
         elif not synced:
             self._fail(move)
             return
         move.enter(COPY)
-        self._exchange.allow(move.partition, "", self._need(ownership))
+        self._exchange.allow(move.partition, "", self._sources_needed(ownership))
         for name in move.confirmed:
             if name != self._me:
-                self._exchange.allow(move.partition, name, self._need(ownership))
+                self._exchange.allow(move.partition, name, self._sources_needed(ownership))
 
-    def _agree(self, move: Move) -> None:
+    def _request_switch(self, move: Move) -> None:
         """Sync the completed transfer to disk and ask the replicas to vote for the switch."""
         ownership = move.task.ownership
         self._cluster.turn.sync = True
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(ownership, ownership)
         move.attempt.voting, move.attempt.kill = True, 0
-        question = m.Vote(move.req, move.partition, ownership.ver, ownership.ver, 0)
-        self._ask_electors(move, ownership, question)
-        self._count(move)
+        request = m.Vote(move.req, move.partition, ownership.ver, ownership.ver, 0)
+        self._ask_voters(move, ownership, request)
+        self._count_votes(move)
 
-    def _count(self, move: Move) -> None:
+    def _count_votes(self, move: Move) -> None:
         """Count the votes for this node's version, and switch if there is a quorum."""
         attempt, ownership = move.attempt, move.task.ownership
         if attempt is None or self.active.get(move.partition) is not move or move.stage != AGREE:
             return
-        if attempt.enough(self._fence(ownership)):
+        if attempt.enough(self._move_quorum(ownership)):
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
@@ -444,10 +448,10 @@ class Driver:
                 self._fail(move)  # corrupt rows were found in the meantime
                 return
             self.stats["moves_switched"] += 1
-            self._create(move, attempt.result())
+            self._publish(move, attempt.result())
             return
         barred = sum(code == NO for code in move.refusals.values())
-        if len(self._electors(ownership)) - barred < self._fence(ownership):
+        if len(self._voters(ownership)) - barred < self._move_quorum(ownership):
             self._propose(move, ownership.next)
 
     def on_voted(self, sender: str, message: m.Voted, sent_at_ms: int) -> None:
@@ -461,17 +465,17 @@ class Driver:
             return
         attempt = move.attempt
         move.heard[sender] = None
-        if sender not in self._electors(attempt.base) or sender in attempt.votes:
+        if sender not in self._voters(attempt.base) or sender in attempt.votes:
             return
         if message.code == YES:
             attempt.votes[sender] = None
             move.progress_ms = self.now_ms
         else:
             base, number = attempt.base, attempt.target.ver
-            question = m.Vote(message.req, message.arc, base.ver, number, attempt.kill)
-            self._refused(move, sender, message.code, message.ballot, question)
+            request = m.Vote(message.req, message.arc, base.ver, number, attempt.kill)
+            self._refused(move, sender, message.code, message.ballot, request)
         if move.stage == AGREE:
-            self._count(move)
+            self._count_votes(move)
         else:
             self._decide(move)
 
@@ -481,7 +485,7 @@ class Driver:
         move.due_ms = self.now_ms + round(move.gap_ms * (0.5 + self._rng.random()))
         for name in self._table.writers(move.partition):
             if name not in move.confirmed:
-                self._teach(name, move.partition, move.task.ownership, move.req)
+                self._send_ownership(name, move.partition, move.task.ownership, move.req)
 
     def on_registered(self, sender: str, message: m.Registered, sent_at_ms: int) -> None:
         ownership = rules.told(self._cluster, message)
@@ -492,6 +496,6 @@ class Driver:
             return
         move.heard[sender] = None
         mine = move.task.ownership
-        counts = ownership.epoch == mine.epoch and sender in self._electors(mine)
+        counts = ownership.epoch == mine.epoch and sender in self._voters(mine)
         if counts and sender not in move.confirmed:
             self._confirmed(move, sender, message.promised)

@@ -33,7 +33,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import is_at_goal
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, OwnershipTable
-from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
+from dynamo.core.rebalancing.driving import RESEND_MS, Move, MoveDriver, MoveTask
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import NO, UNSYNCED
 
@@ -54,15 +54,15 @@ class Moves:
         self._table = context.component(OwnershipTable)
         self._detector = context.component(FailureDetector)
         self._exchange = context.component(Exchange)
-        self.driver = Driver(context)
+        self.driver = MoveDriver(context)
         self.now_ms = context.started_ms
         # Partitions that this node may have to take over after a timeout or a peer's failure ->
         # (ownership record, time first seen).
         self._watched: dict[int, tuple[Ownership, int]] = {}
         self._watch_ms = context.started_ms
         self._due_ms = 0
-        self._people = -1
-        self._standing: tuple[Any, ...] = ()
+        self._membership_version = -1
+        self._membership: tuple[Any, ...] = ()
 
     def begin_step(self, now_ms: int) -> None:
         self.now_ms = self.driver.now_ms = now_ms
@@ -77,7 +77,7 @@ class Moves:
     def _leader(self, names: tuple[str, ...]) -> str:
         return next((name for name in names if self._usable(name)), "")
 
-    def _task(self, partition: int) -> Task | None:
+    def _task(self, partition: int) -> MoveTask | None:
         """Return this node's current task for a partition, if any."""
         ownership, goal = self._table.ownerships[partition], self._cluster.goals[partition]
         if (
@@ -87,7 +87,9 @@ class Moves:
         ):
             return None
         if ownership.phase == SWITCHED:
-            return Task("switch", ownership, ()) if self._finishes(partition, ownership) else None
+            return (
+                MoveTask("switch", ownership, ()) if self._finishes(partition, ownership) else None
+            )
         wanted: tuple[str, ...] = ()
         if goal.ver:
             wanted = rules.step(ownership.current, goal.owners, self._cluster.has_departed)
@@ -95,7 +97,7 @@ class Moves:
             not goal.ver or sorted(wanted) == sorted(ownership.next)
         ):
             mine = (rules.gaining(ownership) or self._leader(ownership.next)) == self._me
-            return Task("copy", ownership, ()) if mine else None
+            return MoveTask("copy", ownership, ()) if mine else None
         if not wanted and ownership.phase != COPYING:
             if not goal.ver or goal.owners[0] == ownership.current[0]:
                 return None
@@ -103,7 +105,7 @@ class Moves:
         gainer = next((name for name in wanted if name not in ownership.current), "")
         if (gainer or self._leader(ownership.current)) != self._me:
             return None
-        return Task("propose", ownership, wanted)
+        return MoveTask("propose", ownership, wanted)
 
     def _finishes(self, partition: int, ownership: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
@@ -150,8 +152,8 @@ class Moves:
 
     def run(self, now_ms: int) -> None:
         """Process ownership changes and run the due tasks."""
-        if self._people != self._cluster.membership_version:
-            self._follow_people()
+        if self._membership_version != self._cluster.membership_version:
+            self._on_membership_change()
         while self._cluster.changed_partitions:
             for partition in list(self._cluster.changed_partitions):
                 del self._cluster.changed_partitions[partition]
@@ -175,27 +177,27 @@ class Moves:
             self.run(now_ms)
         self._due_ms = self._next_due_ms(now_ms)
 
-    def _follow_people(self) -> None:
+    def _on_membership_change(self) -> None:
         """Review all partitions after a membership change, since members determine the driver.
 
         A joining node may receive its goals before the desired status that makes it a member.
         """
-        self._people = self._cluster.membership_version
+        self._membership_version = self._cluster.membership_version
         statuses = self._cluster.desired_statuses
-        standing = (
+        membership = (
             self._cluster.confirmed,
             self._table.names,
             *((name, statuses[name][1:]) for name in sorted(statuses)),
         )
-        if standing != self._standing:
-            self._standing = standing
+        if membership != self._membership:
+            self._membership = membership
             self._exchange.review()
             self._cluster.changed_partitions.update(dict.fromkeys(range(self._config.partitions)))
 
     def _start(self, now_ms: int) -> None:
         """Start the due tasks. Only new proposals are limited by `transfer_arcs`."""
-        under_way = [move for move in self.driver.active.values() if move.task.what != "switch"]
-        busy = sum(now_ms - move.progress_ms < STALLED_MS for move in under_way)
+        active = [move for move in self.driver.active.values() if move.task.what != "switch"]
+        busy = sum(now_ms - move.progress_ms < STALLED_MS for move in active)
         busy += sum(move.task.what == "copy" for move in self.driver.waiting.values())
         free = self._config.transfer_arcs - busy
         for move in list(self.driver.waiting.values()):
@@ -220,7 +222,7 @@ class Moves:
         if (
             self._cluster.changed_partitions
             or self._exchange.copies.done
-            or self._people != self._cluster.membership_version
+            or self._membership_version != self._cluster.membership_version
         ):
             return self.now_ms
         return self._due_ms
@@ -229,15 +231,15 @@ class Moves:
 
     def view(self) -> list[reports.Transfer]:
         """Report this node's moves, their progress and the reasons for any waiting."""
-        under_way = list(self.driver.active.values())
+        active = list(self.driver.active.values())
         queued = list(self.driver.waiting.values())
-        return [self._line(move, len(under_way)) for move in (under_way + queued)[:VIEW_MAX]]
+        return [self._report(move, len(active)) for move in (active + queued)[:VIEW_MAX]]
 
     def rate_bytes_per_s(self) -> int:
         """The bytes received by partition transfers in the last second."""
         return self._exchange.copies.per_second(self.now_ms)
 
-    def _line(self, move: Move, others: int) -> reports.Transfer:
+    def _report(self, move: Move, others: int) -> reports.Transfer:
         ownership = move.task.ownership
         wanted = move.task.wanted if move.task.what == "propose" else ownership.next
         copy = self._exchange.copies.by_partition.get(move.partition)

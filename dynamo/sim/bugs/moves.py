@@ -11,7 +11,7 @@ from dynamo.core.cluster.ring import SWITCHED, Ownership
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum
-from dynamo.core.rebalancing.driving import AGREE, Driver, Move, Task
+from dynamo.core.rebalancing.driving import AGREE, Move, MoveDriver, MoveTask
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.trees import MerkleTrees
@@ -83,12 +83,12 @@ def one_step_flip(patcher: Patcher) -> None:
 def phase_2_without_votes(patcher: Patcher) -> None:
     """A new replica switches a partition without a vote."""
 
-    def agree(self: Driver, move: Move) -> None:
+    def agree(self: MoveDriver, move: Move) -> None:
         self._cluster.turn.sync = True
         move.enter(AGREE)
-        self._create(move, ring.advanced(move.task.ownership))
+        self._publish(move, ring.advanced(move.task.ownership))
 
-    patcher.set(Driver, "_agree", agree)
+    patcher.set(MoveDriver, "_request_switch", agree)
 
 
 @bug("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
@@ -145,7 +145,7 @@ def target_derived_again(patcher: Patcher) -> None:
     """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
 
-    def task(self: Moves, partition: int) -> Task | None:
+    def task(self: Moves, partition: int) -> MoveTask | None:
         cluster, stored = self._cluster, self._cluster.goals
         if not any(goal.ver for goal in stored):
             return real(self, partition)
