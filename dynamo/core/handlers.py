@@ -90,7 +90,7 @@ class Components(Protocol):
     detector: FailureDetector
     dispatch: Dispatch
     duplicates: Duplicates
-    elector: Acceptor
+    acceptor: Acceptor
     epoch_check: EpochCheck
     exchange: Exchange
     exchange_replies: ExchangeReplies
@@ -173,11 +173,11 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.Buried: node.tombstone_gc.on_buried,
             m.AskDeleted: node.deletions.on_ask,
             m.DeletedAre: node.returning.on_deleted,
-            m.Register: node.elector.on_register,
+            m.Register: node.acceptor.on_register,
             m.Registered: node.moves.driver.on_registered,
-            m.Promise: node.elector.on_promise,
+            m.Promise: node.acceptor.on_promise,
             m.Promised: node.moves.driver.on_promised,
-            m.Vote: node.elector.on_vote,
+            m.Vote: node.acceptor.on_vote,
             m.Voted: node.moves.driver.on_voted,
             m.Goal: node.moves.driver.on_goal,
             m.Gossip: node.gossip.on_gossip,

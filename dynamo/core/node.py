@@ -207,7 +207,7 @@ class Node:
     def _build_background(self, context: NodeContext, ident: int) -> None:
         """Create the background components for rows and for the ring."""
         context.add(Ballots(context))
-        self.elector = context.add(Acceptor(context))
+        self.acceptor = context.add(Acceptor(context))
         self.deletions = context.add(Deletions(context))
         self.marks = context.add(Marks(context))
         self.duplicates = context.add(Duplicates(context, ident))
@@ -348,7 +348,7 @@ class Node:
         """Wake the background components and update their time."""
         self.turn.awake = True
         self.gossip.now_ms = now_ms
-        self.elector.ballots.now_ms = now_ms
+        self.acceptor.ballots.now_ms = now_ms
         self.moves.begin_step(now_ms)
 
     def _handle(self, inbox: list[tuple[Any, Message, int]], now_ms: int) -> None:

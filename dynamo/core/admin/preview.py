@@ -25,7 +25,7 @@ from dynamo.core.cluster.items import FORCED, LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
 from dynamo.core.quorum import levels
-from dynamo.core.safety.paxos import movers
+from dynamo.core.safety.paxos import replicas_needed
 
 SHOWN_MAX = 12  # messages of each kind; the rest are counted
 PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
@@ -192,7 +192,7 @@ class Preview:
         count = 0
         removed: dict[str, None] = {}
         for _, (now, _) in self._moving():
-            needed = movers(self._config, now, self._is_abandoned)
+            needed = replicas_needed(self._config, now, self._is_abandoned)
             if needed > sum(not self._is_abandoned(name) for name in self.usable(now)):
                 count += 1
                 removed |= {n: None for n in now if self._is_gone(n) and not self._is_abandoned(n)}

@@ -17,7 +17,7 @@ from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import TaskProgress, task_id, task_progress
 from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.membership_ops import PeerState, op_of, staged_ops
-from dynamo.core.safety.paxos import movers
+from dynamo.core.safety.paxos import replicas_needed
 
 # For each node that is down, how many of the given partitions still need to sync with it.
 Missed = Callable[[Iterable[int]], dict[str, int]]
@@ -171,7 +171,7 @@ class RingView:
     def _too_few(self, current: tuple[str, ...]) -> bool:
         voters = [name for name in current if not self._cluster.is_force_removed(name)]
         usable = [n for n in voters if not self._cluster.has_departed(n) and self._state(n) != DOWN]
-        return len(usable) < movers(self._config, current, self._cluster.is_force_removed)
+        return len(usable) < replicas_needed(self._config, current, self._cluster.is_force_removed)
 
 
 def _counted(count: int) -> str:

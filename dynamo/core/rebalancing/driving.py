@@ -32,7 +32,7 @@ from dynamo.core.safety.paxos import (
     UNSYNCED,
     YES,
     Acceptor,
-    Attempt,
+    PaxosAttempt,
 )
 
 BACKOFF_MS, BACKOFF_MS_MAX = 50, 5_000
@@ -106,7 +106,7 @@ class Move:
         """Start a new request and ignore responses to earlier ones."""
         self.req = req
         self.taken_ms = now_ms
-        self.attempt: Attempt | None = None
+        self.attempt: PaxosAttempt | None = None
         self.confirmed: dict[str, None] = {}
         self.refusals: dict[str, int] = {}  # name -> refusal code
         self.ownership_sent: dict[str, None] = {}
@@ -127,8 +127,8 @@ class MoveDriver:
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._exchange = context.component(Exchange)
-        self._elector = context.component(Acceptor)
-        self._ballots = self._elector.ballots
+        self._acceptor = context.component(Acceptor)
+        self._ballots = self._acceptor.ballots
         self._seq = context.request_id_base | RequestIds.MOVES
         self.now_ms = context.started_ms
         self.has_work = True  # `moves` must look for work again
@@ -211,7 +211,7 @@ class MoveDriver:
     # --- requests
 
     def _voters(self, ownership: Ownership) -> list[str]:
-        return rules.electors(ownership.current, self._cluster.is_force_removed)
+        return rules.voters(ownership.current, self._cluster.is_force_removed)
 
     def _move_quorum(self, ownership: Ownership) -> int:
         return rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
@@ -250,9 +250,9 @@ class MoveDriver:
                 self._outbox.append((name, request))
         if self._me in names:
             if isinstance(request, m.Promise):
-                self.on_promised(self._me, self._elector.promise(request), self.now_ms)
+                self.on_promised(self._me, self._acceptor.promise(request), self.now_ms)
             else:
-                self.on_voted(self._me, self._elector.vote(request), self.now_ms)
+                self.on_voted(self._me, self._acceptor.vote(request), self.now_ms)
 
     def _publish(self, move: Move, ownership: Ownership) -> None:
         """Persist a newly decided ownership record and send it to the nodes involved."""
@@ -270,7 +270,7 @@ class MoveDriver:
         if goal.ver and ownership.phase == DONE:  # also notify the next step's proposer
             names.update(
                 dict.fromkeys(
-                    rules.step(ownership.current, goal.owners, self._cluster.has_departed)
+                    rules.next_step(ownership.current, goal.owners, self._cluster.has_departed)
                 )
             )
         for name in names:
@@ -293,7 +293,7 @@ class MoveDriver:
             )
         move.round = target.round  # two attempts must never share a ballot
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
-        move.attempt = Attempt(base, target)
+        move.attempt = PaxosAttempt(base, target)
         self.stats["moves_proposed"] += 1
         request = m.Promise(move.req, move.partition, target.ver, *base.epoch)
         self._ask_voters(move, base, request)
@@ -305,7 +305,7 @@ class MoveDriver:
         if attempt is None or self.active.get(move.partition) is not move:
             return
         base, count = attempt.base, self._move_quorum(attempt.base)
-        if not attempt.enough(count):
+        if not attempt.has_quorum(count):
             left = [name for name in self._voters(base) if name not in move.refusals]
             if len(left) < count:
                 self._fail(move)
@@ -315,18 +315,18 @@ class MoveDriver:
         elif attempt.decide():
             self._begin_votes(move, attempt)
         else:
-            self.stats["moves_rolled_on" if not attempt.kill else "moves_begun"] += 1
+            self.stats["moves_rolled_on" if not attempt.abort else "moves_begun"] += 1
             count = self._times_proposed(move.partition, attempt.target.next)
             self._proposed[move.partition] = attempt.target.next, count + 1, self.now_ms
             self._publish(move, attempt.result())
 
-    def _begin_votes(self, move: Move, attempt: Attempt) -> None:
+    def _begin_votes(self, move: Move, attempt: PaxosAttempt) -> None:
         taken_ms = move.taken_ms
         self._begin(move, VOTE, taken_ms + ATTEMPT_MS)
         move.taken_ms = taken_ms
         move.attempt = attempt
         base, ballot = attempt.base, attempt.target.ver
-        request = m.Vote(move.req, move.partition, base.ver, ballot, attempt.kill)
+        request = m.Vote(move.req, move.partition, base.ver, ballot, attempt.abort)
         self._ask_voters(move, base, request)
         self._decide(move)
 
@@ -399,7 +399,9 @@ class MoveDriver:
                 self._propose(move, ownership.next)
 
     def _sources_needed(self, ownership: Ownership) -> int:
-        return rules.need(self._config, ownership.current, self._cluster.is_force_removed, self._me)
+        return rules.sources_needed(
+            self._config, ownership.current, self._cluster.is_force_removed, self._me
+        )
 
     def _on_quorum_confirmed(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""
@@ -427,8 +429,8 @@ class MoveDriver:
         ownership = move.task.ownership
         self._cluster.turn.sync = True
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
-        move.attempt = Attempt(ownership, ownership)
-        move.attempt.voting, move.attempt.kill = True, 0
+        move.attempt = PaxosAttempt(ownership, ownership)
+        move.attempt.voting, move.attempt.abort = True, 0
         request = m.Vote(move.req, move.partition, ownership.ver, ownership.ver, 0)
         self._ask_voters(move, ownership, request)
         self._count_votes(move)
@@ -438,7 +440,7 @@ class MoveDriver:
         attempt, ownership = move.attempt, move.task.ownership
         if attempt is None or self.active.get(move.partition) is not move or move.stage != AGREE:
             return
-        if attempt.enough(self._move_quorum(ownership)):
+        if attempt.has_quorum(self._move_quorum(ownership)):
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
@@ -472,7 +474,7 @@ class MoveDriver:
             move.progress_ms = self.now_ms
         else:
             base, number = attempt.base, attempt.target.ver
-            request = m.Vote(message.req, message.arc, base.ver, number, attempt.kill)
+            request = m.Vote(message.req, message.arc, base.ver, number, attempt.abort)
             self._refused(move, sender, message.code, message.ballot, request)
         if move.stage == AGREE:
             self._count_votes(move)
@@ -488,7 +490,7 @@ class MoveDriver:
                 self._send_ownership(name, move.partition, move.task.ownership, move.req)
 
     def on_registered(self, sender: str, message: m.Registered, sent_at_ms: int) -> None:
-        ownership = rules.told(self._cluster, message)
+        ownership = rules.ownership_in(self._cluster, message)
         req, partition = message.req, message.arc
         self._cluster.adopt(partition, ownership)
         move = self.active.get(partition)

@@ -92,7 +92,7 @@ class Moves:
             )
         wanted: tuple[str, ...] = ()
         if goal.ver:
-            wanted = rules.step(ownership.current, goal.owners, self._cluster.has_departed)
+            wanted = rules.next_step(ownership.current, goal.owners, self._cluster.has_departed)
         if ownership.phase == COPYING and (
             not goal.ver or sorted(wanted) == sorted(ownership.next)
         ):
@@ -277,7 +277,7 @@ class Moves:
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
         ownership = move.task.ownership
-        names = rules.electors(ownership.current, self._cluster.is_force_removed)
+        names = rules.voters(ownership.current, self._cluster.is_force_removed)
         count = rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
         silent = [name for name in names if name != self._me and name not in move.heard]
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]

@@ -5,7 +5,7 @@ SWITCHED), and only (X, DONE) can follow that. Decisions need a *move quorum*; a
 replica durably stores, per partition:
 
     promised               the highest ballot seen; lower ones are rejected
-    about, ballot, kill    its last vote: to switch to version `about`, or to abort it (`kill`)
+    about, ballot, abort   its last vote: to switch to version `about`, or to abort it (`abort`)
 
 It responds according to its own record (`on_promise`, `on_vote`):
 
@@ -14,7 +14,7 @@ It responds according to its own record (`on_promise`, `on_vote`):
     VOTE to abort B, ballot z    the same, while B is COPYING
     REGISTERED                   reports its record and its promise
 
-A proposer with base B runs an `Attempt` whose ballot z is the proposed version:
+A proposer with base B runs an `PaxosAttempt` whose ballot z is the proposed version:
 
     1. A quorum promises. If B is stable, record z now exists. If B is COPYING, the proposer
        repeats the vote with the highest ballot, or proposes an abort if there is none. Once
@@ -42,7 +42,8 @@ Invariants
   V7  An unsynced replica abstains. After losing its disk, it also abstains for ABSTAIN_MS, while
       its forgotten promises may still count. It recovers promises and votes from the replicas it
       syncs with (`learn`), which overlap every quorum it belonged to.
-  V8  Data is copied from `need` replicas that confirmed phase 1 before the sync. Any other replica
+  V8  Data is copied from `sources_needed` replicas that confirmed phase 1 before the sync. Any
+  other replica
       could still acknowledge a write under the old record, which the new replica would miss.
 
 Reads need R of either the old or the new replicas, and would be stale if operations two phases
@@ -80,39 +81,48 @@ ABSTAIN_MS = 2 * ATTEMPT_MS
 # A replica's response codes in PROMISED and VOTED.
 NO, YES, BEHIND, AHEAD, UNSYNCED = range(5)
 
-Test = Callable[[str], bool]
+NodePredicate = Callable[[str], bool]
 
 # --- voters and quorum sizes
 
 
-def electors(current: Sequence[str], forced: Test) -> list[str]:
+def voters(current: Sequence[str], is_force_removed: NodePredicate) -> list[str]:
     """The replicas that vote on a partition's moves."""
-    return [name for name in current if not forced(name)]
+    return [name for name in current if not is_force_removed(name)]
 
 
-def move_quorum(config: Config, current: Sequence[str], forced: Test) -> int:
+def move_quorum(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
     """The number of votes that overlaps every move, read and write quorum of `current`."""
-    return min(len(electors(current, forced)), move_quorum_size(config, len(current)))
+    return min(len(voters(current, is_force_removed)), move_quorum_size(config, len(current)))
 
 
-def need(config: Config, current: Sequence[str], forced: Test, me: str) -> int:
+def sources_needed(
+    config: Config, current: Sequence[str], is_force_removed: NodePredicate, me: str
+) -> int:
     """How many other replicas a transfer must sync with to overlap every write quorum."""
-    others = [name for name in electors(current, forced) if name != me]
+    others = [name for name in voters(current, is_force_removed) if name != me]
     # A node that is already a replica counts as one of them.
     return min(len(others), sync_quorum_size(config, len(current)) - (me in current))
 
 
-def movers(config: Config, current: Sequence[str], forced: Test) -> int:
+def replicas_needed(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
     """How many replicas must respond before the partition can move to a new node."""
-    return max(move_quorum(config, current, forced), need(config, current, forced, ""))
+    return max(
+        move_quorum(config, current, is_force_removed),
+        sources_needed(config, current, is_force_removed, ""),
+    )
 
 
-def step(current: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]:
+def next_step(
+    current: Sequence[str], goal: Sequence[str], has_departed: NodePredicate
+) -> tuple[str, ...]:
     """The replica set after one move towards the goal, or () if the goal is reached.
 
     Permanently removed nodes are replaced first, because they leave the partition under-replicated.
     """
-    losers = sorted((name for name in current if name not in goal), key=lambda name: not gone(name))
+    losers = sorted(
+        (name for name in current if name not in goal), key=lambda name: not has_departed(name)
+    )
     gainers = [name for name in goal if name not in current]
     if not losers and not gainers:
         return ()
@@ -135,21 +145,21 @@ def gaining(ownership: Ownership) -> str:
 # --- acceptor rules
 
 
-class Held(NamedTuple):
+class AcceptorState(NamedTuple):
     """A replica's promise and last vote for a partition."""
 
     promised: int = 0
     about: int = 0
     ballot: int = 0
-    kill: int = 0
+    abort: int = 0
 
 
-NOTHING = Held()
+NOTHING = AcceptorState()
 
 
 def on_promise(
-    held: Held, ownership: Ownership, ballot: int, ver: int, phase: int
-) -> tuple[int, Held]:
+    held: AcceptorState, ownership: Ownership, ballot: int, ver: int, phase: int
+) -> tuple[int, AcceptorState]:
     """The response to PROMISE and the new acceptor state."""
     if ownership.epoch != (ver, phase):
         return (BEHIND if ownership.epoch < (ver, phase) else AHEAD), held
@@ -158,61 +168,63 @@ def on_promise(
     return YES, held._replace(promised=ballot)
 
 
-def on_vote(held: Held, ownership: Ownership, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
+def on_vote(
+    held: AcceptorState, ownership: Ownership, ver: int, ballot: int, abort: int
+) -> tuple[int, AcceptorState]:
     """The response to VOTE and the new acceptor state."""
     if ownership.ver != ver:
         return (BEHIND if ownership.ver < ver else AHEAD), held
     if ownership.phase != COPYING:
         # The version has already switched, so a vote to switch changes nothing.
-        return (AHEAD if kill or ownership.phase == STABLE else YES), held
-    other = (held.about, held.ballot) == (ver, ballot) and held.kill != kill
+        return (AHEAD if abort or ownership.phase == STABLE else YES), held
+    other = (held.about, held.ballot) == (ver, ballot) and held.abort != abort
     if ballot < held.promised or other:
         return NO, held
-    return YES, Held(ballot, ver, ballot, kill)
+    return YES, AcceptorState(ballot, ver, ballot, abort)
 
 
-def merged(mine: Held, theirs: Held) -> Held:
+def merged(mine: AcceptorState, theirs: AcceptorState) -> AcceptorState:
     """Merge two acceptor states, keeping the higher promise and the later vote."""
     vote = max(mine[1:], theirs[1:])
-    return Held(max(mine.promised, theirs.promised), *vote)
+    return AcceptorState(max(mine.promised, theirs.promised), *vote)
 
 
 # --- proposer rules
 
 
-class Attempt:
+class PaxosAttempt:
     """The promises and votes of one ballot proposing `target` as the successor of `base`."""
 
-    __slots__ = ("base", "kill", "promises", "refused", "target", "votes", "voting")
+    __slots__ = ("abort", "base", "promises", "refused", "target", "votes", "voting")
 
     def __init__(self, base: Ownership, target: Ownership) -> None:
         self.base = base
         self.target = target
-        self.promises: dict[str, tuple[int, int]] = {}  # name -> (ballot, kill) of its vote
+        self.promises: dict[str, tuple[int, int]] = {}  # name -> (ballot, abort) of its vote
         self.votes: dict[str, None] = {}
         self.refused: dict[str, int] = {}  # name -> the higher ballot that it promised
         self.voting = False
-        self.kill = 1
+        self.abort = 1
 
-    def promised(self, name: str, ballot: int, kill: int) -> None:
+    def promised(self, name: str, ballot: int, abort: int) -> None:
         if not self.voting:
-            self.promises[name] = (ballot, kill)
+            self.promises[name] = (ballot, abort)
 
-    def enough(self, quorum: int) -> bool:
+    def has_quorum(self, quorum: int) -> bool:
         return len(self.votes if self.voting else self.promises) >= quorum
 
     def decide(self) -> bool:
-        """After a quorum of promises, return whether votes are needed, and if so set `kill`."""
+        """After a quorum of promises, return whether votes are needed, and if so set `abort`."""
         if self.base.phase != COPYING or self.voting:
             return False
-        ballot, kill = max(self.promises.values(), default=(0, 1))
-        self.kill = kill if ballot else 1  # V4
+        ballot, abort = max(self.promises.values(), default=(0, 1))
+        self.abort = abort if ballot else 1  # V4
         self.voting = True
         return True
 
     def result(self) -> Ownership:
         """The ownership record that this attempt established."""
-        if self.base.phase == COPYING and not self.kill:
+        if self.base.phase == COPYING and not self.abort:
             return ring.advanced(self.base)
         return self.target
 
@@ -238,24 +250,24 @@ class Ballots:
         self._unsure = bytes(
             0 if self._replica.identity.synced(partition) else 1 for partition in range(partitions)
         )
-        self._held: dict[int, Held] = {}
+        self._held: dict[int, AcceptorState] = {}
         for key, value in list(context.store.scan(RING, b"b/", b"b0")):
-            self._held[int(key[2:])] = Held(*_decode(value))
+            self._held[int(key[2:])] = AcceptorState(*_decode(value))
 
     def forget(self, now_ms: int) -> None:
         """Abstain after a rollback, because promises may have been lost (V7)."""
         self._new_ms = now_ms
         self._unsure = b"\1" * len(self._unsure)
 
-    def held(self, partition: int) -> Held:
+    def held(self, partition: int) -> AcceptorState:
         return self._held.get(partition, NOTHING)
 
-    def _hold(self, partition: int, held: Held) -> None:
+    def _hold(self, partition: int, held: AcceptorState) -> None:
         if held != self.held(partition):
             self._held[partition] = held
             self._store.put(RING, b"b/%d" % partition, _encode(held))
 
-    def given_up(self, name: str) -> bool:
+    def is_force_removed(self, name: str) -> bool:
         """Return whether an operator has written off a node's replicas."""
         return self._cluster.is_force_removed(name)
 
@@ -263,7 +275,7 @@ class Ballots:
         """The promised ballot to send with a confirmation, or -1 if it must not count."""
         return -1 if self.abstains(partition) else self.held(partition).promised
 
-    def learn(self, partition: int, held: Held) -> None:
+    def learn(self, partition: int, held: AcceptorState) -> None:
         """Merge another replica's promise and vote."""
         self._hold(partition, merged(self.held(partition), held))
 
@@ -289,13 +301,13 @@ class Ballots:
             return UNSYNCED, 0, 0, 0
         self._hold(partition, held)
         voted = held.ballot if held.about == ver else 0
-        return code, max(held.promised, ownership.ver), 0 if held.kill else held.about, voted
+        return code, max(held.promised, ownership.ver), 0 if held.abort else held.about, voted
 
-    def vote(self, partition: int, ver: int, ballot: int, kill: int) -> tuple[int, int]:
+    def vote(self, partition: int, ver: int, ballot: int, abort: int) -> tuple[int, int]:
         """Handle VOTE. Return the status and the highest promised ballot."""
         ownership = self._cluster.table.ownerships[partition]
         self._check(ownership, ballot)
-        code, held = on_vote(self.held(partition), ownership, ver, ballot, kill)
+        code, held = on_vote(self.held(partition), ownership, ver, ballot, abort)
         if code in (YES, NO) and self.abstains(partition) and ownership.phase == COPYING:
             return UNSYNCED, 0
         self._hold(partition, held)
@@ -320,7 +332,7 @@ class Acceptor:
 
     def on_register(self, sender: str, message: m.Register, sent_at_ms: int) -> None:
         """Adopt an ownership record and report the current one once it is on disk."""
-        ownership = told(self._cluster, message)
+        ownership = ownership_in(self._cluster, message)
         partition = message.arc
         self._cluster.adopt(partition, ownership)
         if message.req:
@@ -335,23 +347,23 @@ class Acceptor:
     def on_vote(self, sender: str, message: m.Vote, sent_at_ms: int) -> None:
         self._reply(sender, self.vote(message))
 
-    def _reply(self, sender: str, answer: m.Promised | m.Voted) -> None:
-        if answer.code == AHEAD:
-            held = self._cluster.table.ownerships[answer.arc].fields
-            self._outbox.append((sender, m.Register(0, answer.arc, *held)))
-        self._outbox.append((sender, answer))
+    def _reply(self, sender: str, reply: m.Promised | m.Voted) -> None:
+        if reply.code == AHEAD:
+            held = self._cluster.table.ownerships[reply.arc].fields
+            self._outbox.append((sender, m.Register(0, reply.arc, *held)))
+        self._outbox.append((sender, reply))
 
-    def promise(self, asked: m.Promise) -> m.Promised:
+    def promise(self, request: m.Promise) -> m.Promised:
         self._cluster.turn.sync = True
-        partition = _checked_partition(self._cluster, asked.arc)
-        answer = self.ballots.promise(partition, asked.ballot, asked.ver, asked.phase)
-        return m.Promised(asked.req, partition, *answer)
+        partition = _checked_partition(self._cluster, request.arc)
+        reply = self.ballots.promise(partition, request.ballot, request.ver, request.phase)
+        return m.Promised(request.req, partition, *reply)
 
-    def vote(self, asked: m.Vote) -> m.Voted:
+    def vote(self, request: m.Vote) -> m.Voted:
         self._cluster.turn.sync = True
-        partition = _checked_partition(self._cluster, asked.arc)
-        answer = self.ballots.vote(partition, asked.ver, asked.ballot, int(bool(asked.kill)))
-        return m.Voted(asked.req, partition, *answer)
+        partition = _checked_partition(self._cluster, request.arc)
+        reply = self.ballots.vote(partition, request.ver, request.ballot, int(bool(request.kill)))
+        return m.Voted(request.req, partition, *reply)
 
 
 def _checked_partition(cluster: ClusterState, partition: int) -> int:
@@ -360,7 +372,7 @@ def _checked_partition(cluster: ClusterState, partition: int) -> int:
     return partition
 
 
-def told(cluster: ClusterState, message: m.WithRegister) -> Ownership:
+def ownership_in(cluster: ClusterState, message: m.WithRegister) -> Ownership:
     """The ownership record in a message."""
     partition = _checked_partition(cluster, message.arc)
     try:

@@ -29,7 +29,7 @@ from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.paxos import Ballots, Held
+from dynamo.core.safety.paxos import AcceptorState, Ballots
 
 
 class SyncStatus:
@@ -66,7 +66,9 @@ class SyncStatus:
             for partition in partition_ids
             if partition in self.open
             for name in self._table.owners(partition)
-            if name != self._me and self.lacks(partition, name) and not self._ballots.given_up(name)
+            if name != self._me
+            and self.lacks(partition, name)
+            and not self._ballots.is_force_removed(name)
         )
 
     def review(self) -> None:
@@ -98,7 +100,7 @@ class SyncStatus:
         met, owners = self.open[partition], self._table.owners(partition)
         # Do not wait for a forcibly removed replica. Otherwise this node could never vote again,
         # and the partition could not get a replacement replica.
-        others = [x for x in owners if x != self._me and not self._ballots.given_up(x)]
+        others = [x for x in owners if x != self._me and not self._ballots.is_force_removed(x)]
         found = [met[name] for name in others if name in met]
         if sum(found) >= levels.sync_quorum_size(self._config, len(owners)) or len(found) == len(
             others
@@ -175,7 +177,7 @@ class SyncStatus:
             if partition not in self.open:
                 continue
             if self._table.ownerships[partition].epoch == (ver, phase):
-                self._ballots.learn(partition, Held(*held))
+                self._ballots.learn(partition, AcceptorState(*held))
                 self._taught[partition][sender] = None
             else:
                 other[partition] = None

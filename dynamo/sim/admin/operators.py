@@ -30,7 +30,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.safety.paxos import movers
+from dynamo.core.safety.paxos import replicas_needed
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
@@ -255,7 +255,7 @@ class Changes:
                 for owner in ownership.current
                 if census.status(owner) != REMOVED and not hosts[owner].forsaken
             ]
-            if name in ownership.current and len(left) < movers(
+            if name in ownership.current and len(left) < replicas_needed(
                 config, ownership.current, census.forced
             ):
                 return True

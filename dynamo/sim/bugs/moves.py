@@ -16,7 +16,7 @@ from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety import paxos
-from dynamo.core.safety.paxos import Attempt, Held
+from dynamo.core.safety.paxos import AcceptorState, PaxosAttempt
 from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, SLOWLY, moving
@@ -70,13 +70,13 @@ def no_joint_quorum(patcher: Patcher) -> None:
 @bug("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
 def one_step_flip(patcher: Patcher) -> None:
     """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
-    real = Attempt.result
+    real = PaxosAttempt.result
 
-    def result(self: Attempt) -> Ownership:
+    def result(self: PaxosAttempt) -> Ownership:
         found = real(self)
         return ring.advanced(found) if found.phase == SWITCHED else found
 
-    patcher.set(Attempt, "result", result)
+    patcher.set(PaxosAttempt, "result", result)
 
 
 @bug("V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True)
@@ -94,18 +94,18 @@ def phase_2_without_votes(patcher: Patcher) -> None:
 @bug("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
 def superseded_without_a_quorum_of_promises(patcher: Patcher) -> None:
     """A single Paxos promise, even the proposer's own, suffices for a new version."""
-    real = Attempt.enough
+    real = PaxosAttempt.has_quorum
     patcher.set(
-        Attempt,
-        "enough",
+        PaxosAttempt,
+        "has_quorum",
         lambda self, quorum: bool(self.promises) or (self.voting and real(self, quorum)),
     )
-    patcher.set(Attempt, "decide", lambda self: False)
-    patcher.set(Attempt, "result", lambda self: _follower(self))
+    patcher.set(PaxosAttempt, "decide", lambda self: False)
+    patcher.set(PaxosAttempt, "result", lambda self: _follower(self))
 
 
-def _follower(attempt: Attempt) -> Ownership:
-    if attempt.voting and not attempt.kill:
+def _follower(attempt: PaxosAttempt) -> Ownership:
+    if attempt.voting and not attempt.abort:
         return ring.advanced(attempt.base)
     return attempt.target
 
@@ -116,9 +116,9 @@ def promise_not_kept(patcher: Patcher) -> None:
     real = paxos.on_vote
 
     def on_vote(
-        held: Held, ownership: Ownership, ver: int, ballot: int, kill: int
-    ) -> tuple[int, Held]:
-        return real(held._replace(promised=0), ownership, ver, ballot, kill)
+        held: AcceptorState, ownership: Ownership, ver: int, ballot: int, abort: int
+    ) -> tuple[int, AcceptorState]:
+        return real(held._replace(promised=0), ownership, ver, ballot, abort)
 
     patcher.set(paxos, "on_vote", on_vote)
 
@@ -174,8 +174,8 @@ def target_derived_again(patcher: Patcher) -> None:
 )
 def copy_from_one_owner_only(patcher: Patcher) -> None:
     """A transfer is considered complete after syncing with one replica, regardless of W."""
-    real = paxos.need
-    patcher.set(paxos, "need", lambda *args: min(1, real(*args)))
+    real = paxos.sources_needed
+    patcher.set(paxos, "sources_needed", lambda *args: min(1, real(*args)))
 
 
 @bug(

@@ -187,7 +187,7 @@ class Model:
             self.copied[name] = None
             new = self.replicas["new"]
             new.number = max(new.number, self.replicas[name].number)
-            sources = paxos.need(config, current, lambda name: False, "new")
+            sources = paxos.sources_needed(config, current, lambda name: False, "new")
             if len(self.copied) >= (1 if self.variant == "one source" else sources):
                 self.advance()
                 if self.variant == "one step":

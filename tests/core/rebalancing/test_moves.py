@@ -351,13 +351,13 @@ def test_abandoned_higher_promise_does_not_block_a_move():
     version = hand.ownership(new).ver
     hand.kill(hand.a)
     ballot = (99 << ring.BALLOT_BITS) + version % (1 << ring.BALLOT_BITS)
-    code, *_ = hand.nodes[hand.b].elector.ballots.promise(
+    code, *_ = hand.nodes[hand.b].acceptor.ballots.promise(
         hand.partition(), ballot, version, COPYING
     )
     assert code == paxos.YES
     hand.until(lambda: hand.ownership(hand.b).phase == DONE)
     assert hand.ownership(hand.b).current == (new, hand.b, hand.c)
-    assert hand.nodes[hand.b].elector.ballots.held(hand.partition()).ballot > ballot
+    assert hand.nodes[hand.b].acceptor.ballots.held(hand.partition()).ballot > ballot
     assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
     hand.start(hand.a)
     hand.check_data()
@@ -597,7 +597,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.run(1)
     hand.kill(new)
     held = {
-        name: hand.nodes[name].elector.ballots.held(hand.partition()) for name in (hand.a, hand.b)
+        name: hand.nodes[name].acceptor.ballots.held(hand.partition()) for name in (hand.a, hand.b)
     }
     assert {vote.about for vote in held.values()} == {hand.ownership(hand.a).ver}
     hand.kill(hand.a)
@@ -605,7 +605,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.lose = lambda src, dst, msg: dst == hand.a and isinstance(msg, m.RootsAre)
     hand.start(hand.a)
     hand.run(paxos.ABSTAIN_MS + 200)
-    mine = hand.nodes[hand.a].elector.ballots
+    mine = hand.nodes[hand.a].acceptor.ballots
     assert mine.abstains(hand.partition()), "it has not synced with any peer"
     assert (
         mine.promise(hand.partition(), 99 << 16, *hand.ownership(hand.a)[:2])[0] == paxos.UNSYNCED
@@ -624,8 +624,8 @@ def test_wiped_replica_abstains_until_earlier_promises_expire():
     began = hand.now
     node = hand.nodes[hand.a]
     hand.until(lambda: node.replica.identity.synced(hand.partition()))
-    assert node.elector.ballots.abstains(hand.partition())
-    hand.until(lambda: not node.elector.ballots.abstains(hand.partition()))
+    assert node.acceptor.ballots.abstains(hand.partition())
+    hand.until(lambda: not node.acceptor.ballots.abstains(hand.partition()))
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
 
 
@@ -967,7 +967,7 @@ def test_invalid_move_messages_are_counted_and_ignored():
     hand.run(3)
     assert hand.nodes[hand.a].stats["malformed"] == 11
     assert hand.ownership(hand.a) == ownership
-    assert hand.nodes[hand.a].elector.ballots.held(partition) == paxos.NOTHING
+    assert hand.nodes[hand.a].acceptor.ballots.held(partition) == paxos.NOTHING
 
 
 def test_wiped_node_starts_with_no_moves():

@@ -16,7 +16,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.safety import paxos
-from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, Attempt, Held
+from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, AcceptorState, PaxosAttempt
 
 CUR = ("a", "b", "c")
 
@@ -44,25 +44,29 @@ def test_move_quorums_overlap_every_read_and_write_quorum(n, r, w, fence, need):
     assert 2 * fence > n
     assert fence + r > n
     assert fence + w > n
-    assert paxos.need(config, current, nobody, "g") == need
+    assert paxos.sources_needed(config, current, nobody, "g") == need
     assert need + w > n
-    assert paxos.need(config, current, nobody, "a") == need - 1, "a replica counts itself"
+    assert paxos.sources_needed(config, current, nobody, "a") == need - 1, "a replica counts itself"
 
 
 def test_force_removed_replicas_are_excluded_from_quorums():
     config = Config()
     gone = ("b", "c").__contains__
-    assert paxos.electors(CUR, gone) == ["a"]
+    assert paxos.voters(CUR, gone) == ["a"]
     assert paxos.move_quorum(config, CUR, gone) == 1
-    assert paxos.need(config, CUR, gone, "g") == 1
+    assert paxos.sources_needed(config, CUR, gone, "g") == 1
     everybody = CUR.__contains__
-    assert paxos.move_quorum(config, CUR, everybody) == paxos.need(config, CUR, everybody, "g") == 0
+    assert (
+        paxos.move_quorum(config, CUR, everybody)
+        == paxos.sources_needed(config, CUR, everybody, "g")
+        == 0
+    )
 
 
 def test_a_goal_is_reached_one_replica_at_a_time():
     def way(current, goal, gone=()):
         found = [tuple(current)]
-        while after := paxos.step(found[-1], goal, gone.__contains__):
+        while after := paxos.next_step(found[-1], goal, gone.__contains__):
             found.append(after)
         for one, other in pairwise(found):
             assert len({*other} - {*one}) <= 1, "at most one node gains the partition"
@@ -87,7 +91,7 @@ def test_replica_promises_only_for_its_current_register():
     assert paxos.on_promise(NOTHING, base, 9, 4, STABLE)[0] == AHEAD
     assert paxos.on_promise(NOTHING, base, 9, 6, STABLE)[0] == BEHIND
     assert paxos.on_promise(NOTHING, base, 9, 5, COPYING)[0] == BEHIND
-    assert paxos.on_promise(NOTHING, base, 9, 5, STABLE) == (YES, Held(promised=9))
+    assert paxos.on_promise(NOTHING, base, 9, 5, STABLE) == (YES, AcceptorState(promised=9))
 
 
 def test_ballot_is_promised_once_and_blocks_lower_votes():
@@ -97,10 +101,10 @@ def test_ballot_is_promised_once_and_blocks_lower_votes():
     assert paxos.on_promise(held, base, 9, 5, STABLE) == (NO, held)
     assert paxos.on_promise(held, base, 8, 5, STABLE) == (NO, held)
     moving = ring.proposal(1, COPYING, CUR, ("a", "b", "d"))
-    held = Held(promised=moving.ver + 1)
+    held = AcceptorState(promised=moving.ver + 1)
     assert paxos.on_vote(held, moving, moving.ver, moving.ver, 0) == (NO, held)
     code, held = paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 0)
-    assert (code, held) == (YES, Held(moving.ver + 1, moving.ver, moving.ver + 1, 0))
+    assert (code, held) == (YES, AcceptorState(moving.ver + 1, moving.ver, moving.ver + 1, 0))
     assert paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 1)[0] == NO, (
         "one vote per ballot"
     )
@@ -116,19 +120,19 @@ def test_switched_register_cannot_be_superseded_or_cancelled():
 def test_proposer_adopts_the_vote_with_the_highest_ballot():
     """V4: this holds whether the vote is to switch or to cancel."""
     base = ring.proposal(1, COPYING, CUR, ("a", "b", "d"))
-    for votes, kill in (
+    for votes, abort in (
         ([(0, 0), (0, 0)], 1),
         ([(base.ver, 0), (0, 0)], 0),
         ([(base.ver, 0), (base.ver + 5, 1)], 1),
         ([(base.ver + 7, 0), (base.ver + 5, 1)], 0),
     ):
-        attempt = Attempt(base, ring.proposal(2, COPYING, CUR, ("a", "e", "c")))
+        attempt = PaxosAttempt(base, ring.proposal(2, COPYING, CUR, ("a", "e", "c")))
         for name, vote in zip(CUR, votes, strict=False):
             attempt.promised(name, *vote)
         assert attempt.decide(), "V5: votes are needed"
-        assert attempt.kill == kill
+        assert attempt.abort == abort
         attempt.votes.update(dict.fromkeys(CUR[:2]))
-        assert attempt.result() == (attempt.target if kill else ring.advanced(base))
+        assert attempt.result() == (attempt.target if abort else ring.advanced(base))
 
 
 # --- the search -----------------------------------------------------------------------------------
@@ -193,7 +197,7 @@ class Model:
             seen = max(self.held[me].promised >> ring.BALLOT_BITS, ownership.round)
             phase = COPYING if nxt else STABLE
             target = ring.proposal(seen + self.rng.randint(1, 2), phase, ownership.current, nxt)
-            attempt = Attempt(ownership, target)
+            attempt = PaxosAttempt(ownership, target)
             process = {"kind": "attempt", "me": me, "attempt": attempt, "asked": ownership.current}
             self.send(process, ("promise", target.ver, *ownership[:2]))
         self.processes.append(process)
@@ -231,7 +235,7 @@ class Model:
         elif kind == "promise":
             code, held = paxos.on_promise(self.held[receiver], self.ownerships[receiver], *fields)
             self.held[receiver] = held
-            vote = (held.ballot, held.kill) if held.about == fields[1] else (0, 0)
+            vote = (held.ballot, held.abort) if held.about == fields[1] else (0, 0)
             self.bag.append((process["me"], process, ("promised", receiver, code, vote)))
         elif kind == "vote":
             mine = self.held[receiver]
@@ -245,7 +249,7 @@ class Model:
             self.driven(process, message)
 
     def answered(self, process: dict, message: tuple) -> None:
-        attempt: Attempt = process["attempt"]
+        attempt: PaxosAttempt = process["attempt"]
         kind, name, code, *rest = message
         if code != YES or (kind == "voted") != attempt.voting:
             return
@@ -253,13 +257,13 @@ class Model:
             attempt.promised(name, *rest[0])
         else:
             attempt.votes[name] = None
-        if not attempt.enough(paxos.move_quorum(self.config, attempt.base.current, nobody)):
+        if not attempt.has_quorum(paxos.move_quorum(self.config, attempt.base.current, nobody)):
             return
         needs = attempt.decide()
         if self.without == "V4" and needs:
-            attempt.kill = 1
-        if needs and (self.without != "V5" or not attempt.kill):
-            question = ("vote", attempt.base.ver, attempt.target.ver, attempt.kill)
+            attempt.abort = 1
+        if needs and (self.without != "V5" or not attempt.abort):
+            question = ("vote", attempt.base.ver, attempt.target.ver, attempt.abort)
             self.send(process, question)
         else:
             self.create(process["me"], attempt.base, attempt.result())
