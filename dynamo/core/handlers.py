@@ -25,7 +25,7 @@ from dynamo.core.coordinator.watching import Watching
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Acceptor
 from dynamo.core.tombstones.collection import TombstoneGC
 from dynamo.core.tombstones.deletions import Deletions
@@ -89,7 +89,7 @@ class Components(Protocol):
     deletions: Deletions
     detector: FailureDetector
     dispatch: Dispatch
-    duplicates: Duplicates
+    duplicates: DuplicateDetector
     acceptor: Acceptor
     epoch_check: EpochCheck
     exchange: Exchange

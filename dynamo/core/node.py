@@ -91,7 +91,7 @@ from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
-from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Acceptor, Ballots
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.safety.scrub import Scrub
@@ -210,7 +210,7 @@ class Node:
         self.acceptor = context.add(Acceptor(context))
         self.deletions = context.add(Deletions(context))
         self.marks = context.add(Marks(context))
-        self.duplicates = context.add(Duplicates(context, ident))
+        self.duplicates = context.add(DuplicateDetector(context, ident))
         self.duplicates.seeds = self.gossip.unreached_seeds
         self.rollback = context.add(Rollback(context, ident))
         self.exchange = context.add(Exchange(context))
@@ -281,7 +281,7 @@ class Node:
         if self.replica.has_lost_rows:  # the commit found corruption, so the next step is due now
             self._background_due_ms = self._now_ms
         outbox = self._take(self.replies.ahead) + self._take(self._outbox)
-        return self.duplicates.allowed(outbox) if self.duplicates.silent else outbox
+        return self.duplicates.filter_outbox(outbox) if self.duplicates.claims_only else outbox
 
     def _handle_lost_rows(self) -> None:
         """Process the rows that the disk has lost, and schedule their repair."""
@@ -321,7 +321,7 @@ class Node:
             self._update_peers(now_ms)
         self.operations.run()
         # A silent node gets no responses, which says nothing about its peers.
-        if not self.duplicates.silent:
+        if not self.duplicates.claims_only:
             detector.run(now_ms)
         if turn.awake or now_ms >= self._background_due_ms:
             self._run_due(now_ms)
@@ -338,7 +338,7 @@ class Node:
         if (
             self._sync
             or not self.replies.ahead
-            or self.duplicates.silent
+            or self.duplicates.claims_only
             or not self._store.write()
         ):
             return []
@@ -405,7 +405,7 @@ class Node:
     def _run_due(self, now_ms: int) -> None:
         """Run every background component."""
         self._wake(now_ms)
-        if self.duplicates.silent:
+        if self.duplicates.claims_only:
             self.rollback.run(now_ms)
             self.turn.awake = self._has_background_work()
             self._background_due_ms = self.rollback.next_due_ms()
@@ -494,7 +494,7 @@ class Node:
         if self._peers_version != self.cluster.membership_version + self.table.changes:
             return self._now_ms
         due = self._background_due_ms
-        silent = self.duplicates.silent
+        silent = self.duplicates.claims_only
         for other in (
             None if silent else self.detector.next_due_ms(),
             self.operations.next_due_ms(),

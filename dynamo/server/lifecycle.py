@@ -50,7 +50,7 @@ class Lifecycle:
             self.moved = self._discovery.own_address(self._address) not in ("", self._address)
             self.update_seeds()
             self._report_if_alone(now_ms)
-        return self.stopped or self.moved or self._node.duplicates.is_over(now_ms)
+        return self.stopped or self.moved or self._node.duplicates.should_restart(now_ms)
 
     def update_seeds(self) -> None:
         """Pass the current seed addresses to the node."""

@@ -234,7 +234,7 @@ def _loop(
     server.turn(0)
     _announce(settings)
     server.run(between_turns)
-    return node.duplicates.is_over(monotonic_ms())
+    return node.duplicates.should_restart(monotonic_ms())
 
 
 def _make_node(settings: Settings, store: Store) -> Node:

@@ -47,13 +47,13 @@ from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, NAME
 
 ALONE = COUNTER_MAX
-ASKING, REFUSED, YIELDED, HEARSAY = (2 * COUNTER_MAX + step for step in range(4))
+ASKING, REFUSED, YIELDED, ADDRESS_REPORT = (2 * COUNTER_MAX + step for step in range(4))
 
 PEERS_MAX = 16  # maximum peers that one claim is sent to
 ASK_EVERY_MS = 100
 REMIND_ROUNDS = 2  # gossip rounds between claims to silent peers, or after yielding
 FRESH_MS = 10_000  # how long a claim is reported as a duplicate
-PLACES_MAX = 8  # maximum addresses remembered per name
+ADDRESSES_MAX = 8  # maximum addresses remembered per name
 NAMES_MAX = 256
 GONE_MS = 300_000  # the other process is considered gone after this long without a response
 
@@ -70,7 +70,7 @@ def _check(claim: m.Claim) -> None:
         raise Malformed("CLAIM has an invalid node name")
 
 
-class Duplicates:
+class DuplicateDetector:
     """Tracks competing claims to this node's name and to other members' names."""
 
     def __init__(self, context: NodeContext, ident: int) -> None:
@@ -88,24 +88,24 @@ class Duplicates:
         self.seeds: Callable[[], list[str]] = list
         self.yielded_to: m.Claim | None = None
         # The claim of a process that served under this name and yielded. `rollback` consumes it.
-        self.news: m.Claim | None = None
-        self._beaten: dict[int, None] = {}
+        self.rival_claim: m.Claim | None = None
+        self._yielded_idents: dict[int, None] = {}
         # peer address -> (ident of the process there, earliest time to respond to it again)
         self._answered: dict[str, tuple[int, int]] = {}
-        self._gave_up_ms = 0
+        self._yielded_ms = 0
         self._heard_ms = 0  # last response from the process that this one yielded to
         # A report that peers know this node at another address, and the deadline for a process at
         # that address to respond.
-        self._rumour: tuple[m.Claim, int] | None = None
+        self._address_report: tuple[m.Claim, int] | None = None
         # name -> client address -> (claim, time received)
         self._heard: dict[str, dict[str, tuple[m.Claim, int]]] = {}
         self._known: dict[str, str] = {}  # name -> peer address at the last `follow`
         own = f"@{me.host}:{me.peer_port}"
         before = context.store.get(META, b"place")
         last = before.decode() if before is not None else self._cluster.previous_address
-        self._places = [last] if last not in ("", own) else []
+        self._addresses = [last] if last not in ("", own) else []
         # While this is true, the process sends only claims to other nodes.
-        self.silent = bool(self._places)
+        self.claims_only = bool(self._addresses)
         self._until_ms = context.started_ms + context.config.probe_timeout_ms
         self._due_ms = context.started_ms
 
@@ -117,29 +117,31 @@ class Duplicates:
         return self._me.name
 
     @property
-    def given_up(self) -> bool:
+    def has_yielded(self) -> bool:
         """Return whether this process has yielded its name to another."""
         return self.yielded_to is not None
 
-    def _own(self, answers: int) -> m.Claim:
+    def _own_claim(self, answers: int) -> m.Claim:
         number = self._cluster.boots[self._me.name].number
         incarnation = self._cluster.records[self._me.name].incarnation
-        place = self._me.host, self._me.client_port, self._me.peer_port
-        return m.Claim(self._me.name, self.rank, self._ident, answers, number, incarnation, *place)
+        address = self._me.host, self._me.client_port, self._me.peer_port
+        return m.Claim(
+            self._me.name, self.rank, self._ident, answers, number, incarnation, *address
+        )
 
     def run(self, now_ms: int) -> None:
         """Send due claims, and end the startup check when its time is up."""
         if now_ms >= self._due_ms:
-            soon = now_ms < self._until_ms and not self.given_up
+            soon = now_ms < self._until_ms and not self.has_yielded
             self._due_ms = now_ms + (ASK_EVERY_MS if soon else self._remind_ms)
             if self.rank >= ASKING:
-                self._tell(self._cluster.peers(), self._places + self.seeds())
+                self._send_claim(self._cluster.peers(), self._addresses + self.seeds())
             elif unheard := self._unheard():
-                self._tell(unheard, self._places + self.seeds())
-        if self._rumour is not None and now_ms >= self._rumour[1]:
-            self.news, self._rumour = self._rumour[0], None
-        if self.silent and not self.given_up and now_ms >= self._until_ms:
-            self.silent = False
+                self._send_claim(unheard, self._addresses + self.seeds())
+        if self._address_report is not None and now_ms >= self._address_report[1]:
+            self.rival_claim, self._address_report = self._address_report[0], None
+        if self.claims_only and not self.has_yielded and now_ms >= self._until_ms:
+            self.claims_only = False
 
     def _unheard(self) -> list[str]:
         """Return the unresponsive peers, which may be using another address for this node."""
@@ -148,25 +150,25 @@ class Duplicates:
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
         due_ms = self._due_ms
-        if self.silent and not self.given_up:
+        if self.claims_only and not self.has_yielded:
             due_ms = min(due_ms, self._until_ms)
-        return due_ms if self._rumour is None else min(due_ms, self._rumour[1])
+        return due_ms if self._address_report is None else min(due_ms, self._address_report[1])
 
     def admit(self, number: int, alone: bool) -> None:
         """Start serving. `alone` means without confirmation from peers."""
-        if not self.given_up and (self.rank == ASKING or (self.rank >= ALONE and not alone)):
+        if not self.has_yielded and (self.rank == ASKING or (self.rank >= ALONE and not alone)):
             self.rank = ALONE + number if alone else number
-            place = f"@{self._me.host}:{self._me.peer_port}".encode()
-            if self._store.get(META, b"place") != place:
-                self._store.put(META, b"place", place)
+            address = f"@{self._me.host}:{self._me.peer_port}".encode()
+            if self._store.get(META, b"place") != address:
+                self._store.put(META, b"place", address)
 
-    def allowed(self, outbox: list[tuple[Any, Message]]) -> list[tuple[Any, Message]]:
+    def filter_outbox(self, outbox: list[tuple[Any, Message]]) -> list[tuple[Any, Message]]:
         """Filter outgoing messages to those allowed for a process that is not admitted."""
         return [x for x in outbox if type(x[0]) is bytes or isinstance(x[1], m.Claim)]
 
-    def _tell(self, peers: list[str], places: Iterable[str], answers: int = 0) -> None:
-        message = self._own(answers)
-        for receiver in dict.fromkeys([*peers[:PEERS_MAX], *places]):
+    def _send_claim(self, peers: list[str], addresses: Iterable[str], answers: int = 0) -> None:
+        message = self._own_claim(answers)
+        for receiver in dict.fromkeys([*peers[:PEERS_MAX], *addresses]):
             self._outbox.append((receiver, message))
 
     # --- incoming claims
@@ -175,79 +177,83 @@ class Duplicates:
         """Handle a direct or relayed claim to a node name."""
         _check(claim)
         # A node that does not know the members yet must still learn its previous address.
-        informs = claim.rank == HEARSAY and not self._cluster.confirmed
+        informs = claim.rank == ADDRESS_REPORT and not self._cluster.confirmed
         if sender != claim.name and not self._cluster.is_member(sender) and not informs:
             return
         if claim.name != self._me.name:
             self._note(claim, sent_at_ms)
             if sender == claim.name:
-                self._pass_on(claim)
+                self._relay(claim)
             return
-        own = self._own(0)
+        own = self._own_claim(0)
         if (
             claim.number - own.number > JUMP_MAX << EPOCH_BITS
             or claim.incarnation - own.incarnation > JUMP_MAX
         ):
             raise Malformed("CLAIM has a counter that is too far ahead")
         if claim.ident != self._ident and claim.client != own.client:
-            self._face(claim, sent_at_ms)
+            self._on_rival_claim(claim, sent_at_ms)
 
     def _note(self, claim: m.Claim, now_ms: int) -> bool:
         """Record a claim, and return whether its address is new for that name."""
         if claim.name not in self._heard and len(self._heard) >= NAMES_MAX:
             del self._heard[next(iter(self._heard))]
-        places = self._heard.setdefault(claim.name, {})
-        known = claim.client in places
-        if not known and len(places) >= PLACES_MAX:
-            del places[next(iter(places))]
-        places[claim.client] = (claim, now_ms)
+        addresses = self._heard.setdefault(claim.name, {})
+        known = claim.client in addresses
+        if not known and len(addresses) >= ADDRESSES_MAX:
+            del addresses[next(iter(addresses))]
+        addresses[claim.client] = (claim, now_ms)
         return not known
 
-    def _pass_on(self, claim: m.Claim) -> None:
+    def _relay(self, claim: m.Claim) -> None:
         """Relay a claim to the name's other addresses, and tell the sender the registered one."""
-        places = [other.place for other, _ in self._heard[claim.name].values()]
-        if known := self._place_of(claim.name):
-            places.append(known)
-        for place in dict.fromkeys(places):
-            if place != claim.place:
-                self._outbox.append((place, claim))
+        addresses = [other.place for other, _ in self._heard[claim.name].values()]
+        if known := self._address_of(claim.name):
+            addresses.append(known)
+        for address in dict.fromkeys(addresses):
+            if address != claim.place:
+                self._outbox.append((address, claim))
         if known != claim.place and claim.rank <= ASKING:
-            self._spread_rumour(claim.name, claim.place)
+            self._report_address(claim.name, claim.place)
 
-    def _spread_rumour(self, name: str, receiver: str) -> None:
+    def _report_address(self, name: str, receiver: str) -> None:
         """Tell a process the address that the cluster state has for its name."""
         record = self._cluster.records.get(name)
         if record is not None:
             boot = self._cluster.boots.get(name)
             number = boot.number if boot is not None else 0
             where = record.host, record.client_port, record.peer_port
-            rumour = m.Claim(name, HEARSAY, 0, 0, number, record.incarnation, *where)
-            self._outbox.append((receiver, rumour))
+            report = m.Claim(name, ADDRESS_REPORT, 0, 0, number, record.incarnation, *where)
+            self._outbox.append((receiver, report))
 
-    def _face(self, claim: m.Claim, now_ms: int) -> None:
+    def _on_rival_claim(self, claim: m.Claim, now_ms: int) -> None:
         """Handle another process's claim to this node's name."""
-        if claim.rank != HEARSAY and self._note(claim, now_ms) and not self.given_up:
-            self._cluster.events.append(("runs twice", self._own(0).client, claim.client))
-        if self.given_up:
+        if claim.rank != ADDRESS_REPORT and self._note(claim, now_ms) and not self.has_yielded:
+            self._cluster.events.append(("runs twice", self._own_claim(0).client, claim.client))
+        if self.has_yielded:
             if claim.answers == self._ident:
                 self._heard_ms = now_ms
-                if now_ms - self._gave_up_ms > self._remind_ms:
+                if now_ms - self._yielded_ms > self._remind_ms:
                     self.rank = REFUSED  # the other process now knows that it may lack writes
-        elif claim.answers == self._ident and self._is_below(claim):
-            self._give_up(claim, now_ms)
+        elif claim.answers == self._ident and self._is_outranked_by(claim):
+            self._yield_to(claim, now_ms)
         else:
             self._answer(claim, now_ms)
             if claim.rank in (REFUSED, YIELDED):
-                self._rumour = None
-                if claim.rank == YIELDED and claim.ident not in self._beaten:
-                    if len(self._beaten) >= PLACES_MAX:
-                        self._beaten.clear()
-                    self._beaten[claim.ident] = None
-                    self.news = claim
-            elif claim.rank == HEARSAY and self._rumour is None and self._is_behind(claim):
-                self._rumour = claim, now_ms + self._answer_ms
+                self._address_report = None
+                if claim.rank == YIELDED and claim.ident not in self._yielded_idents:
+                    if len(self._yielded_idents) >= ADDRESSES_MAX:
+                        self._yielded_idents.clear()
+                    self._yielded_idents[claim.ident] = None
+                    self.rival_claim = claim
+            elif (
+                claim.rank == ADDRESS_REPORT
+                and self._address_report is None
+                and self._is_behind(claim)
+            ):
+                self._address_report = claim, now_ms + self._answer_ms
 
-    def _is_below(self, claim: m.Claim) -> bool:
+    def _is_outranked_by(self, claim: m.Claim) -> bool:
         return (claim.rank, claim.ident) < (self.rank, self._ident)
 
     def _is_behind(self, claim: m.Claim) -> bool:
@@ -255,61 +261,61 @@ class Duplicates:
 
         If not, the claim is just an old address from a peer that missed this node's move.
         """
-        own = self._own(0)
+        own = self._own_claim(0)
         newer = claim.number > own.number or claim.incarnation >= own.incarnation
-        return newer and not self.silent
+        return newer and not self.claims_only
 
     def _answer(self, claim: m.Claim, now_ms: int) -> None:
         """Respond to another process's claim. Rate-limited, because it responds in turn."""
         known = self._answered.get(claim.place)
         if known is None or known[0] != claim.ident or now_ms >= known[1]:
-            if len(self._answered) >= PLACES_MAX:
+            if len(self._answered) >= ADDRESSES_MAX:
                 self._answered.clear()
             self._answered[claim.place] = claim.ident, now_ms + ASK_EVERY_MS
-            self._tell(self._cluster.peers(), [claim.place], claim.ident)
+            self._send_claim(self._cluster.peers(), [claim.place], claim.ident)
 
-    def _give_up(self, claim: m.Claim, now_ms: int) -> None:
-        self._heard_ms = self._gave_up_ms = now_ms
-        self.rank = REFUSED if self.silent else YIELDED
+    def _yield_to(self, claim: m.Claim, now_ms: int) -> None:
+        self._heard_ms = self._yielded_ms = now_ms
+        self.rank = REFUSED if self.claims_only else YIELDED
         self.yielded_to = claim
-        self.silent = True
-        self.news = self._rumour = None
+        self.claims_only = True
+        self.rival_claim = self._address_report = None
         name, own = self._me.name, f"{self._me.host}:{self._me.client_port}"
         self._cluster.block_requests(
             "duplicate",
             f"{name} runs twice: the ring works with the process at {claim.client}, and the one at "
             f"{own} is not serving. Stop it, or stop the other and restart this one",
         )
-        self._tell(self._cluster.peers(), [claim.place], claim.ident)
+        self._send_claim(self._cluster.peers(), [claim.place], claim.ident)
 
-    def is_over(self, now_ms: int) -> bool:
+    def should_restart(self, now_ms: int) -> bool:
         """Return whether this process has yielded and should now restart because the other is
         gone."""
-        return self.given_up and now_ms - self._heard_ms > GONE_MS
+        return self.has_yielded and now_ms - self._heard_ms > GONE_MS
 
     # --- other nodes
 
-    def _place_of(self, name: str) -> str:
+    def _address_of(self, name: str) -> str:
         record = self._cluster.records.get(name)
         return f"@{record.host}:{record.peer_port}" if record is not None else ""
 
     def follow(self) -> None:
         """Notify the previous address of each node whose address has changed."""
-        known, self._known = self._known, {x: self._place_of(x) for x in self._cluster.records}
-        for name, place in self._known.items():
-            if name != self._me.name and known.get(name, place) != place:
+        known, self._known = self._known, {x: self._address_of(x) for x in self._cluster.records}
+        for name, address in self._known.items():
+            if name != self._me.name and known.get(name, address) != address:
                 self._heard.pop(name, None)  # processes seen before the move may be gone
-                self._spread_rumour(name, known[name])
+                self._report_address(name, known[name])
 
     def report(self, now_ms: int) -> dict[str, list[str]]:
         """Map each node name to the addresses of its duplicate processes."""
-        found: dict[str, list[str]] = {}
-        for name, places in self._heard.items():
+        duplicates: dict[str, list[str]] = {}
+        for name, addresses in self._heard.items():
             record = self._me if name == self._me.name else self._cluster.records.get(name)
             own = f"{record.host}:{record.client_port}" if record is not None else ""
             fresh = [
-                x for x, (_, at_ms) in places.items() if x != own and now_ms - at_ms < FRESH_MS
+                x for x, (_, at_ms) in addresses.items() if x != own and now_ms - at_ms < FRESH_MS
             ]
             if fresh and own:
-                found[name] = sorted(fresh)
-        return found
+                duplicates[name] = sorted(fresh)
+        return duplicates

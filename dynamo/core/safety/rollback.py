@@ -41,7 +41,7 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Ballots
 
 WAIT_MS = 1_000
@@ -55,7 +55,7 @@ class Rollback:
 
     def __init__(self, context: NodeContext, ident: int) -> None:
         """`ident` consists of IDENT_BITS random bits."""
-        self._duplicates = context.component(Duplicates)
+        self._duplicates = context.component(DuplicateDetector)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._ballots = context.component(Ballots)
@@ -76,7 +76,7 @@ class Rollback:
         ) or not self._others()
         self._gossip.querying_all = not self._met
         # The rollback check waits until the check for a duplicate process has finished.
-        self._held_back = self._duplicates.silent
+        self._held_back = self._duplicates.claims_only
         if self._held_back:
             if not self._trust.has_new_actors:
                 # The original may still use the old actors.
@@ -124,7 +124,7 @@ class Rollback:
     def run(self, now_ms: int) -> None:
         """Check for a rollback, and start serving once enough peers have responded."""
         self._duplicates.run(now_ms)
-        if self._duplicates.silent:
+        if self._duplicates.claims_only:
             return
         if self._held_back:
             self._held_back = False
@@ -149,9 +149,9 @@ class Rollback:
                 self._replica.stats["started_unvouched"] += 1
                 self._replica.identity.new_incarnation()
                 self._begin_to_serve(alone=True)
-        if self._duplicates.news is not None:
-            self._overtake(self._duplicates.news, now_ms)
-            self._duplicates.news = None
+        if self._duplicates.rival_claim is not None:
+            self._overtake(self._duplicates.rival_claim, now_ms)
+            self._duplicates.rival_claim = None
         self._report_if_empty()
         if self._trust.confirmed and self._cluster.confirmed:
             self._duplicates.admit(self._item.number, not self._met)
@@ -205,7 +205,7 @@ class Rollback:
     def next_due_ms(self) -> int:
         """When `run` is next due if no message arrives."""
         due_ms = self._duplicates.next_due_ms()
-        if self._duplicates.silent:
+        if self._duplicates.claims_only:
             return due_ms
         if not self._trust.confirmed:
             return min(due_ms, self._due_ms)

@@ -28,7 +28,7 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import clock_of, has_live_value, quarantine_row, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
@@ -48,7 +48,7 @@ class QuarantinedKeys:
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
-        self._duplicates = context.component(Duplicates)
+        self._duplicates = context.component(DuplicateDetector)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._marks = context.component(Marks)
@@ -116,7 +116,7 @@ class QuarantinedKeys:
     @property
     def duplicate_writes(self) -> int:
         """How many of the first PAGE_ROWS hints hold writes that exist only here."""
-        return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.given_up else 0
+        return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.has_yielded else 0
 
     def page(self, after: str) -> reports.AsidePage | reports.Error:
         """One page of keys and values. `after` is the previous page's "next" cursor."""
@@ -134,7 +134,7 @@ class QuarantinedKeys:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
         rows: KeyValues = []
         count = size = 0
-        is_duplicate = self._duplicates.given_up
+        is_duplicate = self._duplicates.has_yielded
         for storage_key, record in self._store.scan(
             HINTS if is_duplicate else ASIDE, start, None, limit
         ):
@@ -176,7 +176,7 @@ class QuarantinedKeys:
     def change(self, body: dict[str, Any]) -> reports.AsideResult:
         """Restore or purge the next batch. Raises Refusal if that is not possible."""
         me, what = self._cluster.name, body.get("do")
-        if self._duplicates.given_up:
+        if self._duplicates.has_yielded:
             raise Refusal(
                 f"this process is a duplicate of {me} and can only export its writes",
                 "dynamo aside > taken.jsonl, dynamo import taken.jsonl",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
@@ -14,4 +14,4 @@ BESIDE = near("clone", every_ms=300, longest_ms=600, load_ms=4_000, gossip_ms=50
 @bug("a machine was cloned", "I11", near=BESIDE)
 def nobody_gives_up(patcher: Patcher) -> None:
     """Two processes with the same name keep serving and overwrite each other's address."""
-    patcher.set(Duplicates, "_give_up", lambda self, claim, now_ms: None)
+    patcher.set(DuplicateDetector, "_yield_to", lambda self, claim, now_ms: None)

@@ -96,7 +96,7 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     copy = ring.start("copy")
     ring.run(30)
     assert ring.serving("n3") == ["n3"]
-    assert copy.duplicates.given_up
+    assert copy.duplicates.has_yielded
     assert copy.cluster.closed[0] == m.NOT_A_MEMBER
     assert "10.0.0.1:6003" in copy.cluster.closed[1]
     assert "10.0.0.1:6004" in copy.cluster.closed[1]
@@ -134,7 +134,7 @@ def test_clone_replaces_a_down_node_and_the_returning_original_yields():
     original = ring.start("n3")
     ring.run(100)
     assert ring.serving("n3") == ["copy"]
-    assert original.duplicates.given_up
+    assert original.duplicates.has_yielded
     assert ring.nodes["n1"].cluster.member("n3").peer_port == ring.places["copy"]
     ring.kill("copy")
     ring.kill("n3")
@@ -297,7 +297,7 @@ def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
     ring = Twins()
     ring.copy_alone()
     ring.settle()
-    assert ring.nodes["copy"].duplicates.given_up
+    assert ring.nodes["copy"].duplicates.has_yielded
     assert ring.nodes["n3"].ready
     before = ring.stores["n3"].get(3, b"incarnation")
     ring.kill("n3")
@@ -312,12 +312,12 @@ def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
     ring.clone("n3", "copy")
     copy = ring.start("copy")
     ring.run(500)
-    assert not copy.duplicates.is_over(ring.now)
+    assert not copy.duplicates.should_restart(ring.now)
     heard_ms = ring.now
     ring.kill("n3")
     ring.run(100)
-    assert not copy.duplicates.is_over(heard_ms + d.GONE_MS - 100)
-    assert copy.duplicates.is_over(heard_ms + d.GONE_MS + 1)
+    assert not copy.duplicates.should_restart(heard_ms + d.GONE_MS - 100)
+    assert copy.duplicates.should_restart(heard_ms + d.GONE_MS + 1)
 
 
 def test_claim_traffic_between_duplicates_is_bounded():
@@ -353,14 +353,14 @@ def test_malformed_claim_is_counted_and_dropped(wrong):
 def test_remembered_claims_are_bounded():
     ring = Twins()
     for number in range(d.NAMES_MAX + 20):
-        for port in range(7100, 7100 + d.PLACES_MAX + 3):
+        for port in range(7100, 7100 + d.ADDRESSES_MAX + 3):
             message = m.Claim(f"x{number}", 1, 2, 0, 3, 4, "10.0.0.1", port - 1000, port)
             ring.flying.append(("n2", "n1", message))
         ring.run(1)
     ring.run(2)
     heard = ring.nodes["n1"].duplicates._heard
     assert len(heard) == d.NAMES_MAX
-    assert {len(places) for places in heard.values()} == {d.PLACES_MAX}
+    assert {len(places) for places in heard.values()} == {d.ADDRESSES_MAX}
 
 
 def test_known_node_starting_with_an_empty_disk_is_reported():
