@@ -12,7 +12,8 @@
     FailureDetector        peer reachability
     Gossip                 cluster state
     Bootstrap, Lineage     creating a ring; rejecting other rings and former members
-    Rollback, Duplicates   detection of outdated disks and cloned nodes
+    RollbackDetector       detection of outdated disks
+    DuplicateDetector      detection of cloned nodes
     RowHandover, Returning rows left on former replicas and removed nodes
     TombstoneGC            garbage collection
     Scrub, LostRows        corruption and lost rows
@@ -93,7 +94,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Acceptor, Ballots
-from dynamo.core.safety.rollback import Rollback
+from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.safety.scrub import Scrub
 from dynamo.core.tombstones.collection import TombstoneGC
 from dynamo.core.tombstones.deletions import Deletions
@@ -212,7 +213,7 @@ class Node:
         self.marks = context.add(Marks(context))
         self.duplicates = context.add(DuplicateDetector(context, ident))
         self.duplicates.seeds = self.gossip.unreached_seeds
-        self.rollback = context.add(Rollback(context, ident))
+        self.rollback = context.add(RollbackDetector(context, ident))
         self.exchange = context.add(Exchange(context))
         self.exchange_replies = context.add(ExchangeReplies(context))
         self.moves = context.add(Moves(context))

@@ -188,7 +188,7 @@ class NodeMetrics:
         text = "Keys that differed in the last anti-entropy run, in partitions not yet in sync"
         yield _gauge("differing_keys", text, sums["differed"])
         text = "Partitions for which this node does not yet count toward read quorums"
-        yield _gauge("unsynced_arcs", text, len(exchange.sync_status.open))
+        yield _gauge("unsynced_arcs", text, len(exchange.sync_status.unsynced))
         text = "Corrupt keys in quarantine that have not been repaired from another replica"
         yield _gauge("damaged_keys", text, status["corrupt"])
         text = "Keys lost from disk, by state: healing from replicas, or gone permanently"

@@ -56,8 +56,8 @@ class RepairControl:
             "bytes": stats["exchange_bytes"],
             "compare_bytes": stats["compare_bytes"],
             "leaves": stats["leaves_differed"],
-            "unsynced": sorted(exchange.sync_status.open),
-            "missed": exchange.awaited_down_nodes(exchange.sync_status.open),
+            "unsynced": sorted(exchange.sync_status.unsynced),
+            "missed": exchange.awaited_down_nodes(exchange.sync_status.unsynced),
             "scrub": self._scrub.report(),
             "lost": self._lost(),
             "gaps": self._lost_rows.view(),
@@ -66,7 +66,7 @@ class RepairControl:
     def _lost(self) -> list[str]:
         """Return the hex full keys that are quarantined here and have no intact replica."""
         ownerships, me = self._table.ownerships, self._me
-        open_ = self._exchange.sync_status.open  # these may still be repaired
+        open_ = self._exchange.sync_status.unsynced  # these may still be repaired
         missing = [
             (storage_key, partition_of_storage_key(storage_key))
             for storage_key in self._replica.missing

@@ -68,7 +68,7 @@ class Exchange:
         self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
         self.asked = PendingComparisons()  # STATE and ROOTS
-        walks = MerkleDiff(context, self.sync_status.heard)
+        walks = MerkleDiff(context, self.sync_status.buffered_ids)
         self.schedule = WalkSchedule(context, self.copies, walks, self._reqs)
         self._due_ms = 0
         self.ready = True
@@ -79,7 +79,7 @@ class Exchange:
             self.follow(partition, context.started_ms)
             if whole:
                 self._replica.identity.set_synced(partition, True)
-        self.ready = not self.sync_status.open
+        self.ready = not self.sync_status.unsynced
 
     # --- shared partitions
 
@@ -98,7 +98,7 @@ class Exchange:
 
     def _clear_ready(self) -> None:
         # Only `run` sets `ready`, so that the event is emitted in the step that caused it.
-        if self.sync_status.open:
+        if self.sync_status.unsynced:
             self.ready = False
 
     def on_unsynced(self, partition: int) -> None:
@@ -106,7 +106,7 @@ class Exchange:
         self.copies.restart(partition)
         if self._me not in self._table.owners(partition):
             return
-        self.sync_status.doubt(partition)
+        self.sync_status.mark_unsynced(partition)
         self.schedule.invalidate(partition)
         self.asked.forget(partition)
         self._clear_ready()
@@ -117,7 +117,7 @@ class Exchange:
 
         False if all other nodes are up and synced and reads do not need every replica.
         """
-        if not self.sync_status.open:
+        if not self.sync_status.unsynced:
             return False
         owners = min(self._config.n, len(self._table.members))
         return levels.default_r_w(self._config, owners)[0] >= owners or any(
@@ -184,7 +184,7 @@ class Exchange:
             self._compare(min(up, key=lambda name: self._peers[name].next_ms), now_ms)
         self.schedule.start(now_ms)
         self._run_copies(now_ms)
-        if not self.ready and not self.sync_status.open:
+        if not self.ready and not self.sync_status.unsynced:
             self.ready = True
             self._replica.events.append(("ready",))
         self._due_ms = self._next_due_ms(now_ms)
@@ -201,8 +201,8 @@ class Exchange:
         wait_ms = self._config.exchange_ms
         lacking = [
             partition
-            for partition in self.sync_status.open
-            if self.sync_status.lacks(partition, name)
+            for partition in self.sync_status.unsynced
+            if self.sync_status.needs_sync_with(partition, name)
         ]
         peer.due_ms = now_ms + (min(wait_ms, UNSYNCED_RETRY_MS) if lacking else wait_ms)
         if lacking and not hurried and now_ms < peer.full_due_ms:
@@ -240,8 +240,8 @@ class Exchange:
     def _emit_roots(self, req: int, name: str, partition_ids: list[int], new: bool) -> None:
         trees, sync_status = self._replica.trees, self.sync_status
         asked = [
-            [partition, trees.root(partition), int(new or sync_status.unheard(partition, name))]
-            if new or partition in sync_status.open
+            [partition, trees.root(partition), int(new or sync_status.needs_ids(partition, name))]
+            if new or partition in sync_status.unsynced
             else [partition, trees.root(partition)]
             for partition in partition_ids
         ]
@@ -302,13 +302,13 @@ class Exchange:
             partition: None for partition in message.unsynced if type(partition) is int
         }
         missing = {partition: None for partition in message.unknown if type(partition) is int}
-        self.sync_status.hear(sender, message.dead, self.copies.by_partition)
+        self.sync_status.buffer_ids(sender, message.dead, self.copies.by_partition)
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
             self.copies.on_roots(copy, sender, equal, synced and known, sent_at_ms)  # M3: retried
             if equal and synced and known:
-                self.sync_status.remember(copy.partition, sender)
+                self.sync_status.apply_ids(copy.partition, sender)
             self.wake()
         partition_ids, immediate, peer = self._answered(message.req, sender)
         if peer is None:
@@ -326,11 +326,11 @@ class Exchange:
                 self._differs(sender, peer, partition, immediate, sent_at_ms)
             else:
                 peer.found_equal(partition, sent_at_ms)
-                self.sync_status.compared(partition, sender, partition not in peer.unsynced)
+                self.sync_status.record_sync(partition, sender, partition not in peer.unsynced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
-        other = self.sync_status.learn(sender, ballots)
+        other = self.sync_status.merge_ballots(sender, ballots)
         for partition in list(other)[:OWNERSHIPS_SENT_MAX]:
             ownership = self._table.ownerships[partition]
             current, next_owners = list(ownership.current), list(ownership.next)
@@ -343,7 +343,7 @@ class Exchange:
     ) -> None:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
-        lacks = self.sync_status.lacks(partition, name)
+        lacks = self.sync_status.needs_sync_with(partition, name)
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

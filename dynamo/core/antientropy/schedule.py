@@ -98,7 +98,7 @@ class WalkSchedule:
         partitions that merely differ. Unsynced partitions that have been compared with the fewest
         peers go first: one walk supplies most rows, so the other roots may then already match.
         """
-        unsynced, paused = self._sync_status.open, self._throttle.paused
+        unsynced, paused = self._sync_status.unsynced, self._throttle.paused
         partition_ids = [
             partition
             for partition in peer.differing
@@ -106,7 +106,7 @@ class WalkSchedule:
         ]
         partition_ids.sort(key=peer.partition_ids.__getitem__)
         if unsynced:
-            lacks = self._sync_status.lacks
+            lacks = self._sync_status.needs_sync_with
             partition_ids.sort(
                 key=lambda partition: (
                     len(unsynced[partition]) if lacks(partition, name) else NEVER_MS
@@ -140,7 +140,7 @@ class WalkSchedule:
 
         Unsynced partitions are never paused, because this replica does not count until it syncs.
         """
-        return self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.open)
+        return self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.unsynced)
 
     def _continue(self, walk: TreeWalk, now_ms: int) -> None:
         """Advance a repair walk: send its next request, make it wait, or finish it."""
@@ -165,7 +165,7 @@ class WalkSchedule:
         if not walk.counts:
             peer.unsynced[partition] = None
         peer.found_equal(partition, now_ms)
-        self._sync_status.compared(partition, walk.peer, partition not in peer.unsynced)
+        self._sync_status.record_sync(partition, walk.peer, partition not in peer.unsynced)
         peer.keys[partition] = walk.keys
 
     def _is_needed(self, walk: TreeWalk) -> bool:
@@ -228,7 +228,7 @@ class WalkSchedule:
             return
         self._copies.on_page(walk, now_ms)
         if walk.is_complete and walk.counts and not walk.skipped:
-            self._sync_status.remember(walk.partition, walk.peer)
+            self._sync_status.apply_ids(walk.partition, walk.peer)
 
     # --- timers
 
@@ -248,5 +248,5 @@ class WalkSchedule:
     def _urgent(self, peer: PeerSync) -> bool:
         """Return whether repair is paused but an unsynced partition must be walked anyway."""
         return self._throttle.paused and any(
-            partition in self._sync_status.open for partition in peer.differing
+            partition in self._sync_status.unsynced for partition in peer.differing
         )

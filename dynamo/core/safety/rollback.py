@@ -46,11 +46,11 @@ from dynamo.core.safety.paxos import Ballots
 
 WAIT_MS = 1_000
 BEAT_ROUNDS = 10
-TOLD_MS = 3_600_000
-VOUCHERS = 3  # enough for any ring size, because each peer also has what others gossiped
+EMPTY_REPORT_MS = 3_600_000
+PEERS_NEEDED = 3  # enough for any ring size, because each peer also has what others gossiped
 
 
-class Rollback:
+class RollbackDetector:
     """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
 
     def __init__(self, context: NodeContext, ident: int) -> None:
@@ -62,7 +62,7 @@ class Rollback:
         self._gossip = context.component(Gossip)
         self._trust = self._replica.trust
         self._ident = ident
-        self.remembered: Boot | None = None  # the peers' record of a boot that this disk lost
+        self.lost_boot: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
         self._empty_pending = False  # the empty disk has not been logged yet
         known = self._cluster.boots.get(context.name)
@@ -71,18 +71,18 @@ class Rollback:
         self._beat_due_ms = context.started_ms + self._beat_ms
         self._wait_ms = min(WAIT_MS, context.config.suspicion_ms)
         self._due_ms = context.started_ms + self._wait_ms
-        self._met = (
+        self._verified = (
             self._trust.has_new_actors and not self._trust.may_have_missed_gc
         ) or not self._others()
-        self._gossip.querying_all = not self._met
+        self._gossip.querying_all = not self._verified
         # The rollback check waits until the check for a duplicate process has finished.
-        self._held_back = self._duplicates.claims_only
-        if self._held_back:
+        self._awaits_duplicate_check = self._duplicates.claims_only
+        if self._awaits_duplicate_check:
             if not self._trust.has_new_actors:
                 # The original may still use the old actors.
                 self._replica.identity.new_incarnation()
             self._replica.identity.forget_former()
-        if self._met and not self._held_back:
+        if self._verified and not self._awaits_duplicate_check:
             self._begin_to_serve()
         else:
             self._trust.await_confirmation()
@@ -90,9 +90,9 @@ class Rollback:
 
     def _begin(self, number: int) -> None:
         self.boot = number << IDENT_BITS | self._ident
-        self._count(number)
+        self._set_number(number)
 
-    def _count(self, number: int) -> None:
+    def _set_number(self, number: int) -> None:
         self._replica.identity.set_boot(number)
         self._cluster.change("l/" + self._cluster.name, Boot(number, self._ident))
         self._item = self._cluster.boots[self._cluster.name]
@@ -107,16 +107,16 @@ class Rollback:
             self._trust.confirm()
         self._cluster.set_boot_verified(True)
 
-    def _meet_others(self) -> None:
+    def _on_verified(self) -> None:
         """Start serving, now that enough peers have sent their state."""
-        self._met = True
+        self._verified = True
         self._gossip.querying_all = False
-        self._count(self._next_epoch())
+        self._set_number(self._next_epoch())
         self._begin_to_serve()
 
-    def _is_heard(self) -> bool:
+    def _has_listeners(self) -> bool:
         """Return whether any peer would record a boot number increment. If not, it is useless."""
-        return self._met or bool(self._gossip.replied)
+        return self._verified or bool(self._gossip.replied)
 
     def _next_epoch(self) -> int:
         return ((self._item.number >> EPOCH_BITS) + 1) << EPOCH_BITS
@@ -126,37 +126,37 @@ class Rollback:
         self._duplicates.run(now_ms)
         if self._duplicates.claims_only:
             return
-        if self._held_back:
-            self._held_back = False
+        if self._awaits_duplicate_check:
+            self._awaits_duplicate_check = False
             self._due_ms = now_ms + self._wait_ms
-            if self._met:
+            if self._verified:
                 self._begin_to_serve()
         held = self._cluster.boots[self._cluster.name]
         if held is not self._item:
-            self._meet(held, now_ms)
-        if self._is_heard() and self._trust.has_new_data and now_ms >= self._beat_due_ms:
+            self._on_other_boot(held, now_ms)
+        if self._has_listeners() and self._trust.has_new_data and now_ms >= self._beat_due_ms:
             self._trust.has_new_data = False
             self._beat_due_ms = now_ms + self._beat_ms
-            self._count(self._next_epoch() if self._met else self._item.number + 1)
+            self._set_number(self._next_epoch() if self._verified else self._item.number + 1)
         if self._cluster.has_departed(self._cluster.name):
             self._gossip.querying_all = False  # members tell a removed node only of its removal
-        if not self._met:
+        if not self._verified:
             others = self._others()
-            told = sum(name in self._gossip.replied for name in others)
-            if told >= min(quorum(len(others)), VOUCHERS):
-                self._meet_others()
+            replied = sum(name in self._gossip.replied for name in others)
+            if replied >= min(quorum(len(others)), PEERS_NEEDED):
+                self._on_verified()
             elif not self._trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
                 self._replica.identity.new_incarnation()
                 self._begin_to_serve(alone=True)
         if self._duplicates.rival_claim is not None:
-            self._overtake(self._duplicates.rival_claim, now_ms)
+            self._supersede(self._duplicates.rival_claim, now_ms)
             self._duplicates.rival_claim = None
         self._report_if_empty()
         if self._trust.confirmed and self._cluster.confirmed:
-            self._duplicates.admit(self._item.number, not self._met)
+            self._duplicates.admit(self._item.number, not self._verified)
 
-    def _overtake(self, claim: m.Claim, now_ms: int) -> None:
+    def _supersede(self, claim: m.Claim, now_ms: int) -> None:
         """Supersede a duplicate process that has yielded but that the ring may still prefer."""
         if claim.number:
             self._note_if_empty(now_ms)
@@ -167,11 +167,11 @@ class Rollback:
         self._cluster.raise_incarnation(claim.incarnation)
         self._gossip.announce_address()
 
-    def _meet(self, held: Boot, now_ms: int) -> None:
+    def _on_other_boot(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""
         self._note_if_empty(now_ms)
         if not self._trust.has_new_actors:
-            self.remembered = held
+            self.lost_boot = held
             self._replica.stats["rolled_back"] += 1
             self._replica.events.append(("rolled back", self._item.number, held.number))
             self._replica.identity.roll_back()
@@ -200,7 +200,7 @@ class Rollback:
 
         This is reported for an hour, which allows time for a refill or an investigation.
         """
-        return self._empty_since_ms >= 0 and now_ms - self._empty_since_ms < TOLD_MS
+        return self._empty_since_ms >= 0 and now_ms - self._empty_since_ms < EMPTY_REPORT_MS
 
     def next_due_ms(self) -> int:
         """When `run` is next due if no message arrives."""
@@ -211,6 +211,6 @@ class Rollback:
             return min(due_ms, self._due_ms)
         return (
             min(due_ms, self._beat_due_ms)
-            if self._is_heard() and self._trust.has_new_data
+            if self._has_listeners() and self._trust.has_new_data
             else due_ms
         )

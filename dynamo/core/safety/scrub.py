@@ -29,7 +29,7 @@ SLICE_BYTES = 1 << 20
 SLICE_MS = 20
 SLICES_MIN = 100  # minimum slices per pass; the pace is recomputed after each
 
-_PLACE = b"scrub"
+_POSITION_KEY = b"scrub"
 _SPACES = (OBJECTS, HINTS)
 
 
@@ -42,8 +42,8 @@ class Scrub:
         self.stats = context.stats
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
-        place = context.store.get(META, _PLACE) or b"\0"
-        self._space, self._at = place[0], place[1:]
+        position = context.store.get(META, _POSITION_KEY) or b"\0"
+        self._space, self._at = position[0], position[1:]
         self._now_ms = context.started_ms
         self._due_ms = context.started_ms + SLICE_MS
         self._passed_ms = -1  # when the last pass since startup ended, or -1
@@ -85,7 +85,7 @@ class Scrub:
     def _slice(self, rows_max: int) -> int:
         """Read up to `rows_max` rows, quarantine the corrupt ones and return the number read."""
         rows = size = 0
-        rotten: list[bytes] = []
+        corrupt: list[bytes] = []
         partition = partition_prefix_of(self._at)
         for storage_key, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
             if partition_prefix_of(storage_key) != partition:
@@ -94,11 +94,11 @@ class Scrub:
             rows += 1
             size += len(record)
             if not intact(storage_key, record):
-                rotten.append(storage_key)
+                corrupt.append(storage_key)
             self._at = storage_key + b"\0"
             if size >= SLICE_BYTES:
                 break
-        for storage_key in rotten:
+        for storage_key in corrupt:
             self._quarantine(storage_key)
         self.rows += rows
         self.stats["rows_scrubbed"] += rows
@@ -117,12 +117,12 @@ class Scrub:
     def _end_partition(self, partition: bytes) -> None:
         if partition and _SPACES[self._space] == OBJECTS:
             self._replica.trees.start_rebuild(int.from_bytes(partition, "big"))
-            self._store.put(META, _PLACE, bytes([self._space]) + self._at)
+            self._store.put(META, _POSITION_KEY, bytes([self._space]) + self._at)
 
     def _end_space(self) -> None:
         self._at = b""
         self._space = (self._space + 1) % len(_SPACES)
-        self._store.put(META, _PLACE, bytes([self._space]))
+        self._store.put(META, _POSITION_KEY, bytes([self._space]))
         if not self._space:
             self.stats["scrubs"] += 1
             self._passed_ms = self._now_ms

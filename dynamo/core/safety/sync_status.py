@@ -9,7 +9,7 @@ A peer reports its sync status with its roots and again with each page, because 
 reveal corruption. Two other things are transferred with the rows:
 
   - Superseded put ids (D5), without which a retry would become a sibling of its replacement.
-    They are buffered (`hear`) until that peer's rows have arrived (`remember`). Otherwise a
+    They are buffered (`buffer_ids`) until that peer's rows have arrived (`apply_ids`). Otherwise a
     read could return neither the old value nor the new one.
   - Paxos promises (V7). Only peers with the same ownership record count; if the records
     differ, the older one is updated first.
@@ -43,19 +43,19 @@ class SyncStatus:
         self._replica = context.component(Replica)
         self._ballots = context.component(Ballots)
         # Unsynced partition -> the replicas it has synced with so far -> whether each was synced.
-        self.open: dict[int, dict[str, bool]] = {}
+        self.unsynced: dict[int, dict[str, bool]] = {}
         # Unsynced partition -> the peers that have since sent their promises (V7).
-        self._taught: dict[int, dict[str, None]] = {}
+        self._ballots_from: dict[int, dict[str, None]] = {}
         # (partition, peer) -> the peer's superseded put ids
-        self._heard: dict[tuple[int, str], dict[bytes, None]] = {}
+        self._buffered_ids: dict[tuple[int, str], dict[bytes, None]] = {}
 
     def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self._replica.identity.counts_toward_r(partition) and partition not in self.open
+        return self._replica.identity.counts_toward_r(partition) and partition not in self.unsynced
 
-    def lacks(self, partition: int, name: str) -> bool:
+    def needs_sync_with(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""
-        return name not in self.open.get(partition, (name,)) and name in self._table.owners(
+        return name not in self.unsynced.get(partition, (name,)) and name in self._table.owners(
             partition
         )
 
@@ -64,48 +64,48 @@ class SyncStatus:
         return Counter(
             name
             for partition in partition_ids
-            if partition in self.open
+            if partition in self.unsynced
             for name in self._table.owners(partition)
             if name != self._me
-            and self.lacks(partition, name)
+            and self.needs_sync_with(partition, name)
             and not self._ballots.is_force_removed(name)
         )
 
     def review(self) -> None:
         """Stop waiting for replicas that an operator has written off."""
-        for partition in list(self.open):
-            self._judge(partition)
+        for partition in list(self.unsynced):
+            self._check_synced(partition)
 
-    def doubt(self, partition: int) -> None:
+    def mark_unsynced(self, partition: int) -> None:
         """Exclude a partition from read quorums until it has synced again."""
-        self.open[partition] = {}
-        self._taught[partition] = {}
-        for name in self._table.owners(partition) if self._heard else ():
-            self._heard.pop((partition, name), None)
-        self._judge(partition)
+        self.unsynced[partition] = {}
+        self._ballots_from[partition] = {}
+        for name in self._table.owners(partition) if self._buffered_ids else ():
+            self._buffered_ids.pop((partition, name), None)
+        self._check_synced(partition)
 
-    def compared(self, partition: int, peer: str, witness: bool) -> None:
-        """Record a completed sync with `peer`. `witness` says whether that peer was synced.
+    def record_sync(self, partition: int, peer: str, peer_synced: bool) -> None:
+        """Record a completed sync with `peer`. `peer_synced` says whether that peer was synced.
 
         A sync started before the partition became unsynced does not count, because it does not
         restore lost promises (V7).
         """
-        met = self.open.get(partition)
-        if met is not None and peer in self._taught[partition]:
-            self.remember(partition, peer)
-            met[peer] = witness
-            self._judge(partition)
+        synced_with = self.unsynced.get(partition)
+        if synced_with is not None and peer in self._ballots_from[partition]:
+            self.apply_ids(partition, peer)
+            synced_with[peer] = peer_synced
+            self._check_synced(partition)
 
-    def _judge(self, partition: int) -> None:
-        met, owners = self.open[partition], self._table.owners(partition)
+    def _check_synced(self, partition: int) -> None:
+        synced_with, owners = self.unsynced[partition], self._table.owners(partition)
         # Do not wait for a forcibly removed replica. Otherwise this node could never vote again,
         # and the partition could not get a replacement replica.
         others = [x for x in owners if x != self._me and not self._ballots.is_force_removed(x)]
-        found = [met[name] for name in others if name in met]
-        if sum(found) >= levels.sync_quorum_size(self._config, len(owners)) or len(found) == len(
-            others
-        ):
-            del self.open[partition], self._taught[partition]
+        results = [synced_with[name] for name in others if name in synced_with]
+        if sum(results) >= levels.sync_quorum_size(self._config, len(owners)) or len(
+            results
+        ) == len(others):
+            del self.unsynced[partition], self._ballots_from[partition]
             self._replica.identity.set_synced(partition, True)
             self.stats["arcs_synced"] += 1
 
@@ -113,48 +113,50 @@ class SyncStatus:
         """Update a partition's sync status after an ownership change."""
         synced = self._replica.identity.synced(partition)
         if self._me in ownership.readers:
-            if partition in self.open:
-                self._judge(partition)
+            if partition in self.unsynced:
+                self._check_synced(partition)
             elif not synced:
-                self.doubt(partition)
+                self.mark_unsynced(partition)
             return
         # After a switch, the outgoing replica stays synced for the others until the move ends.
         gains = self._me in ownership.next and ownership.ver != before.ver
         if synced and (gains or self._me not in self._table.writers(partition)):
             self._replica.identity.set_synced(partition, False)
-        self.open.pop(partition, None)
-        self._taught.pop(partition, None)
+        self.unsynced.pop(partition, None)
+        self._ballots_from.pop(partition, None)
 
     # --- ids of superseded puts ---------------------------------------------------------------
 
-    def unheard(self, partition: int, name: str) -> bool:
+    def needs_ids(self, partition: int, name: str) -> bool:
         """Return whether this peer's superseded put ids are still needed.
 
         They are fetched once, since later ones arrive with writes. Scanning 50,000 ids per request
         would take a seventh of the peer's time.
         """
-        return (partition, name) not in self._heard and self.lacks(partition, name)
+        return (partition, name) not in self._buffered_ids and self.needs_sync_with(partition, name)
 
-    def hear(self, sender: str, dead: list[Any], copied: dict[int, Any]) -> None:
+    def buffer_ids(self, sender: str, rows: list[Any], copied: dict[int, Any]) -> None:
         """Buffer a peer's superseded put ids for partitions that are unsynced or in `copied`."""
-        wanted = {**copied, **self.open}
-        self._heard = {at: ids for at, ids in self._heard.items() if at[0] in wanted}
-        for row in dead:
+        wanted = {**copied, **self.unsynced}
+        self._buffered_ids = {at: ids for at, ids in self._buffered_ids.items() if at[0] in wanted}
+        for row in rows:
             if type(row) is not list or list(map(type, row)) != [int, list]:
                 raise Malformed("ids are [arc, [put id, ...]]")
             partition, put_ids = row
-            if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in put_ids):
+            if any(type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES for put_id in put_ids):
                 raise Malformed("put ids must be 16 bytes long")
             if partition in wanted:
-                self._heard[partition, sender] = dict.fromkeys(put_ids[:IDS_PER_RESPONSE_MAX])
+                self._buffered_ids[partition, sender] = dict.fromkeys(
+                    put_ids[:IDS_PER_RESPONSE_MAX]
+                )
 
-    def heard(self, partition: int, sender: str) -> Collection[bytes]:
+    def buffered_ids(self, partition: int, sender: str) -> Collection[bytes]:
         """A peer's buffered put ids, which have not been applied yet."""
-        return self._heard.get((partition, sender), ())
+        return self._buffered_ids.get((partition, sender), ())
 
-    def remember(self, partition: int, sender: str) -> None:
+    def apply_ids(self, partition: int, sender: str) -> None:
         """Apply a peer's buffered put ids, now that all its rows have arrived."""
-        for put_id in self._heard.pop((partition, sender), ()):
+        for put_id in self._buffered_ids.pop((partition, sender), ()):
             self._replica.ids.remember(put_id, partition)
 
     # --- promises -------------------------------------------------------------------------------
@@ -163,7 +165,7 @@ class SyncStatus:
         """This node's epoch and Paxos state, for an unsynced replica."""
         return [partition, *self._table.ownerships[partition].epoch, *self._ballots.held(partition)]
 
-    def learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
+    def merge_ballots(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Merge a peer's promises for unsynced partitions.
 
         Returns the partitions whose epochs differ. They must sync again once the ownership records
@@ -174,11 +176,11 @@ class SyncStatus:
             if type(row) is not list or list(map(type, row)) != [int] * 7:
                 raise Malformed("ballots are [arc, ver, phase, promised, about, ballot, kill]")
             partition, ver, phase, *held = row
-            if partition not in self.open:
+            if partition not in self.unsynced:
                 continue
             if self._table.ownerships[partition].epoch == (ver, phase):
                 self._ballots.learn(partition, AcceptorState(*held))
-                self._taught[partition][sender] = None
+                self._ballots_from[partition][sender] = None
             else:
                 other[partition] = None
         return other

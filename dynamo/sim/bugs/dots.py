@@ -17,7 +17,7 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.safety.rollback import Rollback
+from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
@@ -143,7 +143,9 @@ def power_cut_unnoticed(patcher: Patcher) -> None:
 )
 def rollback_unnoticed(patcher: Patcher) -> None:
     """A node that learns of its own rollback only increments its boot counter."""
-    patcher.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
+    patcher.set(
+        RollbackDetector, "_on_other_boot", lambda self, held, now_ms: self._begin(held.number + 1)
+    )
     _never_notice_amnesia(patcher)  # which would nearly always prevent the failure
 
 

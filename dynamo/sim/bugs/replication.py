@@ -27,7 +27,7 @@ from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import BOOT_KEY, TreeRebuilder
 from dynamo.core.rows.trees import MerkleTrees
-from dynamo.core.safety.rollback import Rollback
+from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
@@ -471,8 +471,8 @@ def put_ids_kept_for_ever(patcher: Patcher) -> None:
 @bug("a generation that does not rise", "I11", near=FALLS)
 def start_counter_stands_still(patcher: Patcher) -> None:
     """A node's boot counter does not increase on restart."""
-    real = Rollback._begin
-    patcher.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
+    real = RollbackDetector._begin
+    patcher.set(RollbackDetector, "_begin", lambda self, number: real(self, max(1, number - 1)))
 
 
 @bug("B1, riak_core#314", "I15", "I5", near=FALLS)

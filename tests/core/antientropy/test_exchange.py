@@ -481,7 +481,7 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
     peer.partition_ids.update({partition: partition for partition in peer.partition_ids})
     peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     last = max(peer.partition_ids)
-    exchange.sync_status.doubt(last)
+    exchange.sync_status.mark_unsynced(last)
     exchange.wake()
     hand.sent.clear()
     hand.run(20)

@@ -37,7 +37,7 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     hand.kill(hand.a)
     hand.run(400)
     hand.nodes[hand.b].replica.identity.set_synced(hand.partition(), False)
-    hand.nodes[hand.b].exchange.sync_status.doubt(hand.partition())
+    hand.nodes[hand.b].exchange.sync_status.mark_unsynced(hand.partition())
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
     assert not hand.is_done(x, hand.b, hand.c)

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import CONTESTED, Boot, merge_boots
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, Rollback
+from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from tests.support.manual_ring import ManualRing
@@ -64,12 +64,12 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     assert not node.ready, "X1: it must not count toward reads until it has synced"
     assert written_after(hand, a) == ["v2", "v3"]
     assert node.ready
-    assert hand.nodes[a].rollback.remembered.number >= 2 + starts
+    assert hand.nodes[a].rollback.lost_boot.number >= 2 + starts
 
 
 def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
-    monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
+    monkeypatch.setattr(RollbackDetector, "run", lambda self, now_ms: self._begin_to_serve())
     monkeypatch.setattr(Replica, "detect_reused_dot", lambda self, mine, theirs, actor: 0)
     monkeypatch.setattr(
         Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False
