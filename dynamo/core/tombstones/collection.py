@@ -77,14 +77,14 @@ TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged
 SWEEPS_KEPT = 8  # recent sweep responses remembered per leader
 
 # Reasons for blocking a collection, as reported in SWEPT.
-MOVING, HINTED, LEFT_BEHIND, UNSYNCED, BUSY, STRANGERS, MARKED = range(1, 8)
+MOVING, HINTED, LEFT_BEHIND, UNSYNCED, BUSY, OTHER_MEMBERSHIP, MARKED = range(1, 8)
 WHY = {
     MOVING: "{} sees different replicas, or the partition is moving",
     HINTED: "{} has pending hints for the partition",
     LEFT_BEHIND: "{} has rows to hand over to the replicas",
     UNSYNCED: "{} has not synced yet",
     BUSY: "{} has an operation in flight",
-    STRANGERS: "{} sees a different membership",
+    OTHER_MEMBERSHIP: "{} sees a different membership",
     MARKED: "{} has responded to a later sweep",
 }
 
@@ -98,19 +98,19 @@ class _Sweep:
 
     __slots__ = (
         "asked",
+        "blocked",
         "due_ms",
-        "kept",
-        "membership_version",
+        "members_hash",
         "number",
         "partition_ids",
         "waiting",
     )
 
     def __init__(
-        self, number: int, people: int, partition_ids: dict[int, Proof], waiting: list[str]
+        self, number: int, members_hash: int, partition_ids: dict[int, Proof], waiting: list[str]
     ) -> None:
         self.number = number
-        self.membership_version = people
+        self.members_hash = members_hash
         self.partition_ids = partition_ids
         # The partitions, epochs and marks in SWEEP's wire format.
         self.asked = [
@@ -118,7 +118,7 @@ class _Sweep:
             for partition, (ownership, _, mark) in partition_ids.items()
         ]
         self.waiting = dict.fromkeys(waiting)
-        self.kept: dict[int, tuple[str, int]] = {}  # partition -> (blocking node, reason)
+        self.blocked: dict[int, tuple[str, int]] = {}  # partition -> (blocking node, reason)
         self.due_ms = 0  # when to resend
 
 
@@ -127,9 +127,9 @@ class _Page:
 
     __slots__ = (
         "due_ms",
-        "erase",
         "partition",
         "proof",
+        "purging",
         "req",
         "rows",
         "tries",
@@ -144,7 +144,7 @@ class _Page:
         self.proof = proof
         self.rows = rows  # storage key -> checksum
         self.waiting = dict.fromkeys(waiting)
-        self.erase = False
+        self.purging = False
         self.due_ms = 0
         self.tries = 0
 
@@ -173,12 +173,12 @@ class TombstoneGC:
         self._clean: dict[int, Proof] = {}  # partitions found clean by the last sweep
         self._proven: dict[int, Proof] = {}  # clean in the last two; holds the first's proof
         self._ready: dict[int, Proof] = {}  # proven, and `quiet_ms` has passed since
-        self._asked = 0  # hash of the last sweep's members (see `_people`)
+        self._swept_members_hash = 0  # hash of the last sweep's members (see `_members_hash`)
         self._at = b""  # cursor within the first partition of `_ready`
         self._page: _Page | None = None
         # leader -> sweep -> time of this node's first response, on its own clock (Y2)
         self._answered: dict[str, dict[int, int]] = {}
-        self.kept: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
+        self.blocked: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
 
     # --- schedule -----------------------------------------------------------------------------
 
@@ -193,12 +193,12 @@ class TombstoneGC:
         elif now_ms >= self._next_ms:
             self._begin(now_ms)
         if self._page is not None:
-            self._go_on(self._page, now_ms)
+            self._advance_page(self._page, now_ms)
         if self._page is None:
-            self._turn_page(now_ms)
-        self._due_ms = self._when(now_ms)
+            self._next_page(now_ms)
+        self._due_ms = self._next_due_ms(now_ms)
 
-    def _when(self, now_ms: int) -> int:
+    def _next_due_ms(self, now_ms: int) -> int:
         if self._ready and self._page is None:
             return now_ms
         due_ms = self._sweep.due_ms if self._sweep is not None else self._next_ms
@@ -220,7 +220,7 @@ class TombstoneGC:
             if x != cluster.name and not cluster.has_departed(x)
         ]
 
-    def _people(self) -> int:
+    def _members_hash(self) -> int:
         names = sorted([self._cluster.name, *self._members()])
         return mmh3.mmh3_32_uintdigest("\n".join(names).encode())
 
@@ -229,36 +229,36 @@ class TombstoneGC:
         self._proven = {}
         self._next_ms = now_ms + self._config.quiet_ms
         self._seq += 1
-        partition_ids = self._led(self._seq)
+        partition_ids = self._partitions_to_sweep(self._seq)
         if not partition_ids:
             self._clean.clear()
-            self.kept.clear()
+            self.blocked.clear()
             return
-        people = self._people()
-        if people != self._asked:  # membership changed, so the last sweep does not count
+        members_hash = self._members_hash()
+        if members_hash != self._swept_members_hash:  # the last sweep does not count
             self._clean.clear()
-        self._asked = people
-        self._sweep = _Sweep(self._seq, people, partition_ids, self._members())
+        self._swept_members_hash = members_hash
+        self._sweep = _Sweep(self._seq, members_hash, partition_ids, self._members())
         self._cluster.turn.sync = True  # same reason as in `on_sweep`
         me = self._cluster.name
-        for partition, why, _ in self._look(me, self._seq, self._sweep.asked):
-            self._sweep.kept[partition] = me, why
+        for partition, why, _ in self._check_partitions(me, self._seq, self._sweep.asked):
+            self._sweep.blocked[partition] = me, why
         self._ask(self._sweep, now_ms)
 
-    def _led(self, number: int) -> dict[int, Proof]:
+    def _partitions_to_sweep(self, number: int) -> dict[int, Proof]:
         """Return the partitions that this node leads and that have deleted or expired rows."""
         ownerships, wall_ms = self._cluster.table.ownerships, self._turn.wall_ms
-        found = {}
+        proofs = {}
         for partition, known in self._expiry_index.partitions.items():
             if known.ends_wall_ms <= wall_ms and self._leads(partition):
-                found[partition] = ownerships[partition], number, self._marks.asked(partition) + 1
-                if len(found) >= SWEEP_PARTITIONS_MAX:
+                proofs[partition] = ownerships[partition], number, self._marks.asked(partition) + 1
+                if len(proofs) >= SWEEP_PARTITIONS_MAX:
                     break
-        return found
+        return proofs
 
     def _ask(self, sweep: _Sweep, now_ms: int) -> None:
         """Send a sweep to the members that have not responded, or conclude it if all have."""
-        if sweep.membership_version != self._people():
+        if sweep.members_hash != self._members_hash():
             self._sweep = None  # membership changed: start again
             self._clean.clear()
         elif not sweep.waiting:
@@ -266,17 +266,17 @@ class TombstoneGC:
         elif now_ms >= sweep.due_ms:
             wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
             sweep.due_ms = now_ms + wait_ms
-            question = m.Sweep(sweep.number, wait_ms, sweep.membership_version, sweep.asked)
+            request = m.Sweep(sweep.number, wait_ms, sweep.members_hash, sweep.asked)
             for name in sweep.waiting:
                 if self._detector.usable(name):
-                    self._outbox.append((name, question))
+                    self._outbox.append((name, request))
 
     def _conclude(self, sweep: _Sweep, now_ms: int) -> None:
         ownerships = self._cluster.table.ownerships
         clean = {
             partition: proof
             for partition, proof in sweep.partition_ids.items()
-            if partition not in sweep.kept and proof[0] is ownerships[partition]
+            if partition not in sweep.blocked and proof[0] is ownerships[partition]
         }
         self._proven = {
             partition: self._clean[partition]
@@ -284,7 +284,7 @@ class TombstoneGC:
             if partition in self._clean and self._clean[partition][0] is proof[0]
         }
         self._clean = clean
-        self.kept = sweep.kept
+        self.blocked = sweep.blocked
         self._sweep = None
         self._next_ms = now_ms + self._config.quiet_ms
         self.stats["sweeps"] += 1
@@ -299,7 +299,7 @@ class TombstoneGC:
                 raise Malformed("SWEPT is a list of [arc, why, mark]")
         del sweep.waiting[sender]
         for partition, why, mark in message.kept:
-            sweep.kept.setdefault(partition, (sender, why))
+            sweep.blocked.setdefault(partition, (sender, why))
             if why == MARKED and partition in sweep.partition_ids and mark < MARK_MAX:
                 self._marks.lift(partition, mark)
         self._due_ms = 0
@@ -311,35 +311,37 @@ class TombstoneGC:
                 raise Malformed("SWEEP asks for [arc, ver, phase, mark]")
             if not 0 <= row[0] < self._config.partitions:
                 raise Malformed("SWEEP names an unknown partition")
-        if message.people != self._people():
-            kept = [[row[0], STRANGERS, 0] for row in message.arcs]
+        if message.people != self._members_hash():
+            blocked = [[row[0], OTHER_MEMBERSHIP, 0] for row in message.arcs]
         else:
-            kept = self._look(sender, message.req, message.arcs)
+            blocked = self._check_partitions(sender, message.req, message.arcs)
         # Sync first: otherwise a power failure could restore a hint that was reported as gone.
         self._cluster.turn.sync = True
-        self._outbox.append((sender, m.Swept(message.req, kept)))
+        self._outbox.append((sender, m.Swept(message.req, blocked)))
 
-    def _look(self, asker: str, number: int, partition_ids: list[list[int]]) -> list[list[int]]:
+    def _check_partitions(
+        self, leader: str, number: int, partition_ids: list[list[int]]
+    ) -> list[list[int]]:
         busy = {op.partition for op in self._operations.pending.values()}
-        answered = self._answered.setdefault(asker, {})
+        answered = self._answered.setdefault(leader, {})
         again = number in answered
-        kept = []
+        blocked = []
         for partition, ver, phase, mark in partition_ids:
             asked = self._marks.asked(partition)
-            why = self._why_kept(partition, ver, phase, partition in busy)
+            why = self._why_blocked(partition, ver, phase, partition in busy)
             if asked > mark or (asked == mark and not again):
                 why = MARKED
             elif asked < mark:
                 self._marks.answer(partition, mark)
             if why:
-                kept.append([partition, why, asked])
+                blocked.append([partition, why, asked])
         if not again:
             answered[number] = self._turn.now_ms
             while len(answered) > SWEEPS_KEPT:
                 del answered[next(iter(answered))]
-        return kept
+        return blocked
 
-    def _why_kept(self, partition: int, ver: int, phase: int, busy: bool) -> int:
+    def _why_blocked(self, partition: int, ver: int, phase: int, busy: bool) -> int:
         ownership = self._cluster.table.ownerships[partition]
         if ownership.epoch != (ver, phase) or ownership.next:
             return MOVING
@@ -353,57 +355,57 @@ class TombstoneGC:
 
     # --- rows ---------------------------------------------------------------------------------
 
-    def _turn_page(self, now_ms: int) -> None:
+    def _next_page(self, now_ms: int) -> None:
         """Propose the next page of purgeable rows to the partition's replicas."""
         if not self._ready:
             return
         partition, proof = next(iter(self._ready.items()))
         ownership, number, _ = proof
         known = self._expiry_index.partitions.get(partition)
-        if known is None or not self._stands(partition, *ownership.epoch):
+        if known is None or not self._may_collect(partition, *ownership.epoch):
             self._leave(partition)
             return
         low, end = ring.partition_range(partition)
         if not self._at:
             known.begin()
-        lines = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
-        for _, line in lines:
-            known.include(line)
+        entries = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
+        for _, entry in entries:
+            known.include(entry)
         held = [
             (storage_key, self._replica.record(storage_key)[:CHECKSUM_BYTES])
-            for storage_key, _ in lines
+            for storage_key, _ in entries
         ]
-        rows = self._still(self._cluster.name, number, held)
+        rows = self._purgeable(self._cluster.name, number, held)
         if rows:
             self._seq += 1
             others = [name for name in ownership.current if name != self._cluster.name]
             self._page = _Page(self._seq, partition, proof, rows, others)
-            self._go_on(self._page, now_ms)
-        if len(lines) < self._config.exchange_rows:
+            self._advance_page(self._page, now_ms)
+        if len(entries) < self._config.exchange_rows:
             known.end()
             self._leave(partition)
         else:
-            self._at = lines[-1][0] + b"\0"
+            self._at = entries[-1][0] + b"\0"
 
     def _leave(self, partition: int) -> None:
         del self._ready[partition]
         self._at = b""
 
-    def _go_on(self, page: _Page, now_ms: int) -> None:
+    def _advance_page(self, page: _Page, now_ms: int) -> None:
         """Resend a page's request when due, or advance the page once all replicas respond."""
         ownership, sweep, mark = page.proof
-        if not page.waiting and not page.erase and page.rows:
-            if not self._stands(page.partition, *ownership.epoch):
+        if not page.waiting and not page.purging and page.rows:
+            if not self._may_collect(page.partition, *ownership.epoch):
                 self._page = None
                 return
-            page.erase = True
+            page.purging = True
             page.tries = 0
             page.due_ms = 0
             page.waiting = dict.fromkeys(x for x in ownership.current if x != self._cluster.name)
             # Purge only unchanged rows. A key deleted again in the meantime has a new tombstone,
             # which no replica has confirmed.
-            self._erase(
-                page.partition, self._still(self._cluster.name, sweep, page.rows.items()), mark
+            self._purge(
+                page.partition, self._purgeable(self._cluster.name, sweep, page.rows.items()), mark
             )
         if not page.waiting or page.tries >= TRIES:
             self._page = None
@@ -412,23 +414,21 @@ class TombstoneGC:
             page.due_ms = now_ms + wait_ms
             page.tries += 1
             rows = [[storage_key, check] for storage_key, check in page.rows.items()]
-            mark *= page.erase
-            question = m.Bury(
-                page.req, wait_ms, page.partition, *ownership.epoch, sweep, mark, rows
-            )
-            self._outbox += [(name, question) for name in page.waiting]
+            mark *= page.purging
+            request = m.Bury(page.req, wait_ms, page.partition, *ownership.epoch, sweep, mark, rows)
+            self._outbox += [(name, request) for name in page.waiting]
 
     def on_buried(self, sender: str, message: m.Buried, sent_at_ms: int) -> None:
         """Handle a replica's list of rows that can be, or have been, purged."""
         page = self._page
         if page is None or page.req != message.req or sender not in page.waiting:
             return
-        if page.erase != bool(message.mark):
+        if page.purging != bool(message.mark):
             return  # a late response to the previous phase
         if not all(type(storage_key) is bytes for storage_key in message.gone):
             raise Malformed("BURIED is a list of storage keys")
         del page.waiting[sender]
-        if not page.erase:
+        if not page.purging:
             agreed = dict.fromkeys(message.gone)
             page.rows = {
                 storage_key: check
@@ -448,15 +448,15 @@ class TombstoneGC:
             if partition_of_storage_key(row[0]) != partition:
                 raise Malformed("BURY with a key from another partition")
         gone: dict[bytes, bytes] = {}
-        if 0 <= partition < self._config.partitions and self._stands(
+        if 0 <= partition < self._config.partitions and self._may_collect(
             partition, message.ver, message.phase
         ):
-            gone = self._still(sender, message.sweep, message.rows)
+            gone = self._purgeable(sender, message.sweep, message.rows)
         if message.mark and gone:
-            self._erase(partition, gone, message.mark)
+            self._purge(partition, gone, message.mark)
         self._outbox.append((sender, m.Buried(message.req, message.mark, list(gone))))
 
-    def _stands(self, partition: int, ver: int, phase: int) -> bool:
+    def _may_collect(self, partition: int, ver: int, phase: int) -> bool:
         """Return whether this node is a synced replica at this epoch and all members are up."""
         ownership = self._cluster.table.ownerships[partition]
         return (
@@ -468,28 +468,28 @@ class TombstoneGC:
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
 
-    def _still(self, asker: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
+    def _purgeable(self, leader: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
         """Return the rows that can be purged, given this node's current state."""
         return {
             storage_key: check
             for storage_key, check in rows
-            if self._may_go(asker, number, storage_key, check)
+            if self._is_purgeable(leader, number, storage_key, check)
         }
 
-    def _may_go(self, asker: str, number: int, storage_key: bytes, check: bytes) -> bool:
+    def _is_purgeable(self, leader: str, number: int, storage_key: bytes, check: bytes) -> bool:
         """Return whether the row matches `check`, is dead, and was unchanged long enough (Y2)."""
-        answered_ms = self._answered.get(asker, {}).get(number)
-        line = self._expiry_index.entry(storage_key)
-        if answered_ms is None or line is None:
+        answered_ms = self._answered.get(leader, {}).get(number)
+        entry = self._expiry_index.entry(storage_key)
+        if answered_ms is None or entry is None:
             return False
-        if line.changed_ms > answered_ms - self._config.quiet_ms:
+        if entry.changed_ms > answered_ms - self._config.quiet_ms:
             return False
         record = self._replica.record(storage_key)
         if not record or record[:CHECKSUM_BYTES] != check:
             return False
         return not self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
 
-    def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
+    def _purge(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.merge(f"c/{partition}", [mark])  # Y5
         for storage_key in rows:
             record = self._replica.record(storage_key)
@@ -511,19 +511,19 @@ class TombstoneGC:
             "since_wall_ms": min((known.since_wall_ms for known in led), default=0),
             "collected": self.stats["rows_collected"],
             "set_aside": self.stats["rows_set_aside"],
-            "kept_by": self._kept_by(),
+            "kept_by": self._blockers(),
         }
 
     def key(self, storage_key: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
-        line = self._expiry_index.entry(storage_key)
-        if line is None or line.ends_wall_ms > self._turn.wall_ms:
+        entry = self._expiry_index.entry(storage_key)
+        if entry is None or entry.ends_wall_ms > self._turn.wall_ms:
             return None
         partition = partition_of_storage_key(storage_key)
-        kept = self.kept.get(partition)
-        silent = [why for why in self._kept_by().values() if why.endswith(SILENT)]
-        why = WHY[kept[1]].format(kept[0]) if kept else next(iter(silent), "")
-        return {"since_wall_ms": line.since_wall_ms, "clears": self._leads(partition), "why": why}
+        blocked = self.blocked.get(partition)
+        silent = [why for why in self._blockers().values() if why.endswith(SILENT)]
+        why = WHY[blocked[1]].format(blocked[0]) if blocked else next(iter(silent), "")
+        return {"since_wall_ms": entry.since_wall_ms, "clears": self._leads(partition), "why": why}
 
     def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""
@@ -531,11 +531,11 @@ class TombstoneGC:
         owners = self._cluster.table.ownerships[partition].current
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 
-    def _kept_by(self) -> dict[str, str]:
+    def _blockers(self) -> dict[str, str]:
         """Map each node that blocks collection to the reason."""
-        found = {name: WHY[why].format(name) for name, why in self.kept.values() if why in WHY}
+        reasons = {name: WHY[why].format(name) for name, why in self.blocked.values() if why in WHY}
         if self._sweep is not None:
             for name in self._sweep.waiting:
                 if self._detector.state(name) is not UP:
-                    found[name] = f"{name} {SILENT}"
-        return dict(sorted(found.items()))
+                    reasons[name] = f"{name} {SILENT}"
+        return dict(sorted(reasons.items()))

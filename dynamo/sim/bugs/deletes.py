@@ -77,10 +77,10 @@ def collected_by_grace_seconds(patcher: Patcher) -> None:
 @bug("Y3, riak_kv#1777", "I3", "I1", near=absent)
 def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     """Tombstone collection ignores unreachable replicas and their pending hints."""
-    ask, go_on, stands = (
+    ask, advance_page, may_collect = (
         TombstoneGC._ask,
-        TombstoneGC._go_on,
-        TombstoneGC._stands,
+        TombstoneGC._advance_page,
+        TombstoneGC._may_collect,
     )
 
     def here(self: TombstoneGC, waiting: dict[str, None]) -> dict[str, None]:
@@ -90,20 +90,20 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
         sweep.waiting = here(self, sweep.waiting)
         ask(self, sweep, now_ms)
 
-    def _go_on(self: TombstoneGC, page: _Page, now_ms: int) -> None:
+    def _advance_page(self: TombstoneGC, page: _Page, now_ms: int) -> None:
         page.waiting = here(self, page.waiting)
-        go_on(self, page, now_ms)
+        advance_page(self, page, now_ms)
 
-    def _stands(self: TombstoneGC, *epoch: int) -> bool:
+    def _may_collect(self: TombstoneGC, *epoch: int) -> bool:
         state, self._detector = self._detector, _Sunny()  # type: ignore[assignment]
         try:
-            return stands(self, *epoch)
+            return may_collect(self, *epoch)
         finally:
             self._detector = state
 
     patcher.set(TombstoneGC, "_ask", _ask)
-    patcher.set(TombstoneGC, "_go_on", _go_on)
-    patcher.set(TombstoneGC, "_stands", _stands)
+    patcher.set(TombstoneGC, "_advance_page", _advance_page)
+    patcher.set(TombstoneGC, "_may_collect", _may_collect)
     # Either of these would prevent the failure.
     patcher.set(Hints, "has_pending", lambda self, partition: False)
     patcher.set(Marks, "_quarantine", lambda self, partition: None)
