@@ -28,8 +28,8 @@ from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Acceptor
 from dynamo.core.tombstones.collection import TombstoneGC
-from dynamo.core.tombstones.deletions import Deletions
-from dynamo.core.tombstones.returning import Returning
+from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.returning import ReturnCheck
 
 Handler = Callable[[Any, Any, int], None]
 
@@ -86,7 +86,7 @@ class Components(Protocol):
 
     bootstrap: Bootstrap
     changes: ChangeHandler
-    deletions: Deletions
+    deletions: DeletionLog
     detector: FailureDetector
     dispatch: Dispatch
     duplicates: DuplicateDetector
@@ -101,7 +101,7 @@ class Components(Protocol):
     ranges: Ranges
     reads: Reads
     relay: Relay
-    returning: Returning
+    returning: ReturnCheck
     row_handover: RowHandover
     scanning: Scanning
     serving: Serving

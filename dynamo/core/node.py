@@ -14,7 +14,8 @@
     Bootstrap, Lineage     creating a ring; rejecting other rings and former members
     RollbackDetector       detection of outdated disks
     DuplicateDetector      detection of cloned nodes
-    RowHandover, Returning rows left on former replicas and removed nodes
+    RowHandover            rows left on former replicas
+    ReturnCheck            rows left on removed nodes
     TombstoneGC            garbage collection
     Scrub, LostRows        corruption and lost rows
     ChangeHandler          operator commands
@@ -97,10 +98,10 @@ from dynamo.core.safety.paxos import Acceptor, Ballots
 from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.safety.scrub import Scrub
 from dynamo.core.tombstones.collection import TombstoneGC
-from dynamo.core.tombstones.deletions import Deletions
-from dynamo.core.tombstones.marks import Marks
+from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
-from dynamo.core.tombstones.returning import Returning
+from dynamo.core.tombstones.returning import ReturnCheck
 
 EVENTS_MAX = 1_000
 DEFERRED_MAX = 1_000  # messages
@@ -209,8 +210,8 @@ class Node:
         """Create the background components for rows and for the ring."""
         context.add(Ballots(context))
         self.acceptor = context.add(Acceptor(context))
-        self.deletions = context.add(Deletions(context))
-        self.marks = context.add(Marks(context))
+        self.deletions = context.add(DeletionLog(context))
+        self.marks = context.add(SweepMarks(context))
         self.duplicates = context.add(DuplicateDetector(context, ident))
         self.duplicates.seeds = self.gossip.unreached_seeds
         self.rollback = context.add(RollbackDetector(context, ident))
@@ -220,7 +221,7 @@ class Node:
         self.row_handover = context.add(RowHandover(context))
         self.tombstone_gc = context.add(TombstoneGC(context))
         self.quarantined_keys = context.add(QuarantinedKeys(context))
-        self.returning = context.add(Returning(context))
+        self.returning = context.add(ReturnCheck(context))
 
     def _build_admin(self, context: NodeContext, ring_name: str) -> None:
         """Create the administrative components, and the list of background timers."""
@@ -537,7 +538,7 @@ class Node:
             "duplicate_of": other.client if other is not None else "",
             "taken_alone": self.quarantined_keys.duplicate_writes,
             "set_aside": self.quarantined_keys.count,
-            "set_aside_by_removed": self.deletions.kept(),
+            "set_aside_by_removed": self.deletions.quarantine_holders(),
             "began_empty": self.rollback.began_empty(self._now_ms),
             "foreign": self.lineage.foreign(self._now_ms),
             "refused_settings": self.gossip.refused_settings(self._now_ms),

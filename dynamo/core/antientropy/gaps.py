@@ -49,7 +49,7 @@ from dynamo.core.base.storage_keys import partitions_between
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import Deletions
+from dynamo.core.tombstones.deletions import DeletionLog
 
 KEY = b"gaps"
 NAMES = {
@@ -91,7 +91,7 @@ class LostRows:
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)
-        self._deletions = context.component(Deletions)
+        self._deletions = context.component(DeletionLog)
         self._partitions = self._cluster.table.partitions
         self._reported: list[Loss] = []
         # Lost ranges of hints that have not been applied to the hint index yet.

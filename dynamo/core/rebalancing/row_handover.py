@@ -54,7 +54,7 @@ from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import collected
-from dynamo.core.tombstones.marks import Marks
+from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 PAGE_BYTES = 1 << 20  # limit on the rows read per checksum page, and on objects per message
@@ -129,7 +129,7 @@ class RowHandover:
         self._outbox = context.outbox
         self.stats = context.stats
         self._operations = context.component(Operations)
-        self._marks = context.component(Marks)
+        self._marks = context.component(SweepMarks)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
@@ -319,7 +319,7 @@ class RowHandover:
         self._sent[walk.req] = (handover.partition, name)
         self.stats["offers"] += 1
         ver, phase = handover.ownership.epoch
-        evidence = (self._marks.took_part(handover.partition), walk.store, superseded_ids)
+        evidence = (self._marks.last_sweep(handover.partition), walk.store, superseded_ids)
         offer = m.Offer(walk.req, wait_ms, handover.partition, ver, phase, page, objs, *evidence)
         self._outbox.append((name, offer))
 

@@ -67,8 +67,8 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import Deletions
-from dynamo.core.tombstones.marks import MARK_MAX, Marks
+from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
@@ -159,8 +159,8 @@ class TombstoneGC:
         self.stats = context.stats
         self._operations = context.component(Operations)
         self._visibility = context.component(Visibility)
-        self._marks = context.component(Marks)
-        self._deletions = context.component(Deletions)
+        self._marks = context.component(SweepMarks)
+        self._deletions = context.component(DeletionLog)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
@@ -251,7 +251,7 @@ class TombstoneGC:
         proofs = {}
         for partition, known in self._expiry_index.partitions.items():
             if known.ends_wall_ms <= wall_ms and self._leads(partition):
-                proofs[partition] = ownerships[partition], number, self._marks.asked(partition) + 1
+                proofs[partition] = ownerships[partition], number, self._marks.floor(partition) + 1
                 if len(proofs) >= SWEEP_PARTITIONS_MAX:
                     break
         return proofs
@@ -301,7 +301,7 @@ class TombstoneGC:
         for partition, why, mark in message.kept:
             sweep.blocked.setdefault(partition, (sender, why))
             if why == MARKED and partition in sweep.partition_ids and mark < MARK_MAX:
-                self._marks.lift(partition, mark)
+                self._marks.raise_floor(partition, mark)
         self._due_ms = 0
 
     def on_sweep(self, sender: str, message: m.Sweep, sent_at_ms: int) -> None:
@@ -327,12 +327,12 @@ class TombstoneGC:
         again = number in answered
         blocked = []
         for partition, ver, phase, mark in partition_ids:
-            asked = self._marks.asked(partition)
+            asked = self._marks.floor(partition)
             why = self._why_blocked(partition, ver, phase, partition in busy)
             if asked > mark or (asked == mark and not again):
                 why = MARKED
             elif asked < mark:
-                self._marks.answer(partition, mark)
+                self._marks.record_sweep(partition, mark)
             if why:
                 blocked.append([partition, why, asked])
         if not again:
@@ -493,7 +493,7 @@ class TombstoneGC:
         self._cluster.merge(f"c/{partition}", [mark])  # Y5
         for storage_key in rows:
             record = self._replica.record(storage_key)
-            self._deletions.note(storage_key, record[CHECKSUM_BYTES:])
+            self._deletions.record_purge(storage_key, record[CHECKSUM_BYTES:])
             self._replica.purge(storage_key, record)
         self.stats["rows_collected"] += len(rows)
 

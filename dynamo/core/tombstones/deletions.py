@@ -40,8 +40,9 @@ KEYS = b"erased/"  # partition -> key count; partition + key hash -> the key's v
 KEYS_MAX, PARTITION_KEYS_MIN = 4_000_000, 100  # total limit; minimum limit per partition
 ACTORS_MAX = 64  # per key; if repeated deletes exceed it, the version vector is discarded
 REPORT_MS = 5_000  # interval at which a removed node reports its quarantined key count
-# A key's status since a removal. NOT_TOLD: it was deleted, but its version vector was not recorded.
-NOT_DELETED, DELETED, NOT_TOLD = range(3)
+# A key's status since a removal. DELETED_NO_CLOCK: it was deleted, but its version vector was not
+# recorded.
+NOT_DELETED, DELETED, DELETED_NO_CLOCK = range(3)
 
 
 def collected(cluster: ClusterState, partition: int) -> int:
@@ -68,7 +69,7 @@ class _Watch:
         self.marks[partition] = mark
 
 
-class Deletions:
+class DeletionLog:
     """Records deleted keys for removed nodes and responds to their queries."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -87,15 +88,15 @@ class Deletions:
         self._seen: tuple[int, bytes] = (-1, b"")
         # The members at the last check. For a node that had already been removed by then, the
         # deletion history is incomplete.
-        self._members = self._inside()
-        self._kept: dict[str, tuple[int, int]] = {}  # removed node -> (quarantined keys, when)
-        self._count()
+        self._members = self._member_names()
+        self._holders: dict[str, tuple[int, int]] = {}  # removed node -> (quarantined keys, when)
+        self._update_mask()
 
-    def _inside(self) -> frozenset[str]:
+    def _member_names(self) -> frozenset[str]:
         cluster = self._cluster
         return cluster.member_names if cluster.confirmed else frozenset()
 
-    def _count(self) -> None:
+    def _update_mask(self) -> None:
         self._partitions = 0
         for watch in self._watches.values():
             self._partitions |= watch.partition_mask
@@ -117,7 +118,7 @@ class Deletions:
             for name, desired in cluster.desired_statuses.items()
             if desired.status == REMOVED and not desired.flags & DISCARD and name != cluster.name
         }
-        held = self._held() if removed else 0
+        held = self._synced_mask() if removed else 0
         for name in sorted(removed - self._watches.keys()):
             self._begin(name, held if name in self._members else 0)
         for name, watch in list(self._watches.items()):
@@ -127,10 +128,10 @@ class Deletions:
                 self._store.delete_range(PURGED, start, start + b"\xff" * 3)
             else:
                 self._lose(name, watch, watch.partition_mask & ~held)
-        self._members = self._inside()
-        self._let_go()
+        self._members = self._member_names()
+        self._drop_unwatched()
 
-    def _held(self) -> int:
+    def _synced_mask(self) -> int:
         """Return a bit mask of the partitions that this node owns and has synced."""
         me, synced = self._cluster.name, self._replica.identity.synced
         bits = bytearray(len(self._replica.identity.synced_partitions))
@@ -154,10 +155,10 @@ class Deletions:
             del watch.marks[partition]
             self._store.delete(PURGED, _watch_key(name, partition))
 
-    def _let_go(self) -> None:
+    def _drop_unwatched(self) -> None:
         """Discard the recorded keys of partitions that are no longer watched."""
         before = self._partitions
-        self._count()
+        self._update_mask()
         for partition in _numbers(before & ~self._partitions):
             start = KEYS + partition.to_bytes(2, "big")
             self._store.delete_range(PURGED, start, start + b"\xff" * 9)
@@ -166,18 +167,18 @@ class Deletions:
         """Invalidate the deletion history after part of it was lost."""
         for name, watch in self._watches.items():
             self._lose(name, watch, watch.partition_mask)
-        self._let_go()
+        self._drop_unwatched()
 
     def forget(self, partition: int) -> None:
         """Invalidate a partition's history because this node missed a purge."""
         if self._partitions >> partition & 1:
             for name, watch in self._watches.items():
                 self._lose(name, watch, 1 << partition)
-            self._let_go()
+            self._drop_unwatched()
 
     # --- deleted keys
 
-    def note(self, storage_key: bytes, obj: bytes) -> None:
+    def record_purge(self, storage_key: bytes, obj: bytes) -> None:
         """Record a row that is being purged."""
         partition = partition_of_storage_key(storage_key)
         if not self._partitions >> partition & 1:
@@ -213,7 +214,7 @@ class Deletions:
             or cluster.has_departed(cluster.name)
         ):
             return
-        self._kept[sender] = message.kept, self._turn.now_ms
+        self._holders[sender] = message.kept, self._turn.now_ms
         if not message.keys:
             return
         ownership = table.ownerships[partition]
@@ -244,24 +245,30 @@ class Deletions:
         """Yield [storage key, status, known clock, deleted part of it] for each known key."""
         for storage_key in keys:
             row = dvv.decode(self._replica.obj(storage_key))
-            erased = self._store.get(PURGED, _key(storage_key))
-            if not row and erased is None:
+            purged = self._store.get(PURGED, _key(storage_key))
+            if not row and purged is None:
                 continue
-            over = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
-            before = dvv.decode(erased or b"")
-            deleted = NOT_TOLD if erased == b"" else DELETED if over or erased else NOT_DELETED
+            has_tombstone = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
+            before = dvv.decode(purged or b"")
+            deleted = (
+                DELETED_NO_CLOCK
+                if purged == b""
+                else DELETED
+                if has_tombstone or purged
+                else NOT_DELETED
+            )
             known, gone = (dvv.merge(_bare(clock), before) for clock in (row, superseded_part(row)))
             yield [storage_key, deleted, dvv.encode(known), dvv.encode(gone)]
 
-    def kept(self) -> dict[str, reports.RemovedHolder]:
+    def quarantine_holders(self) -> dict[str, reports.RemovedHolder]:
         """The key counts and addresses of running removed nodes that hold keys for review."""
         since_ms = self._turn.now_ms - 3 * REPORT_MS
-        found: dict[str, reports.RemovedHolder] = {}
-        for name, (keys, said_ms) in sorted(self._kept.items()):
+        holders: dict[str, reports.RemovedHolder] = {}
+        for name, (keys, reported_ms) in sorted(self._holders.items()):
             member = self._cluster.member(name)
-            if keys and said_ms >= since_ms and member is not None:
-                found[name] = {"keys": keys, "address": f"{member.host}:{member.client_port}"}
-        return found
+            if keys and reported_ms >= since_ms and member is not None:
+                holders[name] = {"keys": keys, "address": f"{member.host}:{member.client_port}"}
+        return holders
 
 
 def _numbers(partition_mask: int) -> Iterator[int]:

@@ -13,7 +13,7 @@ Invariant
       replicas. A removed node first asks which keys were deleted (see `returning`).
 
 A removed node may start a handover before it learns of the collection, so OFFER carries its last
-sweep for the replicas to check. That differs from `asked`, the lower bound for new marks, which on
+sweep for the replicas to check. That differs from `floor`, the lower bound for new marks, which on
 a late joiner exceeds all existing marks. Collections from before a node joined are recorded at its
 first start (`_before`) and do not count as missed.
 
@@ -38,7 +38,7 @@ from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import Deletions
+from dynamo.core.tombstones.deletions import DeletionLog
 
 AHEAD = 1_000
 MARK_MAX = 1 << 40
@@ -49,18 +49,18 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
-class Marks:
+class SweepMarks:
     """The latest sweep that this store took part in, per partition."""
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
-        self._deletions = context.component(Deletions)
+        self._deletions = context.component(DeletionLog)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
-        self._asked: dict[int, int] = {}
+        self._swept: dict[int, int] = {}
         for key, mark in context.store.scan(META, KEY, KEY + b"\xff" * 3):
-            self._asked[int.from_bytes(key[len(KEY) :], "big")] = int.from_bytes(mark, "big")
+            self._swept[int.from_bytes(key[len(KEY) :], "big")] = int.from_bytes(mark, "big")
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
         before = context.store.get(META, BEFORE)
@@ -77,23 +77,23 @@ class Marks:
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         trust = self._replica.trust
-        trust.may_have_missed_gc = bool(self._asked or (self._base and trust.has_new_actors))
+        trust.may_have_missed_gc = bool(self._swept or (self._base and trust.has_new_actors))
 
-    def asked(self, partition: int) -> int:
+    def floor(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
-        return max(self._base, self._asked.get(partition, 0), self._above.get(partition, 0))
+        return max(self._base, self._swept.get(partition, 0), self._above.get(partition, 0))
 
-    def lift(self, partition: int, mark: int) -> None:
+    def raise_floor(self, partition: int, mark: int) -> None:
         """Make later sweeps exceed a mark that another node has seen."""
         self._above[partition] = max(mark, self._above.get(partition, 0))
 
-    def took_part(self, partition: int) -> int:
+    def last_sweep(self, partition: int) -> int:
         """The mark of the latest sweep that this disk took part in, or 0."""
-        return max((self._before or {}).get(partition, 0), self._asked.get(partition, 0))
+        return max((self._before or {}).get(partition, 0), self._swept.get(partition, 0))
 
-    def answer(self, partition: int, mark: int) -> None:
+    def record_sweep(self, partition: int, mark: int) -> None:
         """Persist a sweep's mark before responding to it."""
-        self._asked[partition] = mark
+        self._swept[partition] = mark
         self._store.put(META, KEY + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
 
     def _forget_all(self) -> None:
@@ -105,7 +105,7 @@ class Marks:
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         self._store.put(META, BEFORE, _encode([]))
         for partition in range(self._cluster.table.partitions):
-            self.answer(partition, 0)
+            self.record_sweep(partition, 0)
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
 
     def run(self) -> None:
@@ -131,8 +131,8 @@ class Marks:
             return
         for partition in cluster.newly_collected:
             mark = cluster.collected[str(partition)].number
-            if mark > (self.took_part(partition) if self._gone else self.asked(partition)):
-                self._meet(partition, mark)
+            if mark > (self.last_sweep(partition) if self._gone else self.floor(partition)):
+                self._on_missed_collection(partition, mark)
         cluster.newly_collected.clear()
         self._settled = True
 
@@ -141,21 +141,21 @@ class Marks:
         self._before = {int(partition): mark.number for partition, mark in collected}
         self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
 
-    def _meet(self, partition: int, mark: int) -> None:
+    def _on_missed_collection(self, partition: int, mark: int) -> None:
         """Handle a collection whose sweep this disk did not take part in."""
         self._deletions.forget(partition)
         if self._gone:
             self.missed[partition] = mark
             return
-        if self._new and partition not in self._asked:
+        if self._new and partition not in self._swept:
             # All rows arrived after the disk was empty, so none is outdated. A replaced disk may
             # receive rows before it learns of a collection.
-            self.lift(partition, mark + AHEAD)
+            self.raise_floor(partition, mark + AHEAD)
         elif not self._settled and self._has_others(partition):
             self._quarantine(partition)
         elif self._settled and not self._replica.trust.lacks_quorum:
             return  # a running member took part in the sweep; check again next time
-        self.answer(partition, mark)
+        self.record_sweep(partition, mark)
         self._cluster.turn.sync = True
 
     def _has_others(self, partition: int) -> bool:
@@ -167,14 +167,14 @@ class Marks:
         ]
         return bool(others) and not self._replica.trust.lacks_quorum
 
-    def hear(self, partition: int, mark: int) -> None:
+    def on_collection(self, partition: int, mark: int) -> None:
         """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
-        if self._gone and mark > max(self.took_part(partition), self.missed.get(partition, 0)):
+        if self._gone and mark > max(self.last_sweep(partition), self.missed.get(partition, 0)):
             self.missed[partition] = mark
 
-    def sorted_out(self, partition: int) -> None:
+    def mark_checked(self, partition: int) -> None:
         """Mark a partition's remaining rows as safe to hand over."""
-        self.answer(partition, self.missed.pop(partition))
+        self.record_sweep(partition, self.missed.pop(partition))
         self._cluster.turn.sync = True
 
     def _quarantine(self, partition: int) -> None:

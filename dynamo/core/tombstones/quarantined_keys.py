@@ -29,7 +29,7 @@ from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import clock_of, has_live_value, quarantine_row, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import DuplicateDetector
-from dynamo.core.tombstones.marks import Marks
+from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 
@@ -51,7 +51,7 @@ class QuarantinedKeys:
         self._duplicates = context.component(DuplicateDetector)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
-        self._marks = context.component(Marks)
+        self._marks = context.component(SweepMarks)
         self._cluster = context.component(ClusterState)
         self.count = 0  # quarantined keys, as of the last scan
         self._at = b""

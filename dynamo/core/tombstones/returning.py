@@ -35,21 +35,21 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import has_live_value, superseded_part, without_covered
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
-from dynamo.core.tombstones.marks import MARK_MAX, Marks
+from dynamo.core.tombstones.deletions import DELETED, DELETED_NO_CLOCK, NOT_DELETED, REPORT_MS
+from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
 from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 PAGE_BYTES = 1 << 20
 WAIT_MS = 200
-ROWS_A_STEP = 2_000  # maximum rows scanned per step to build the next request
+STEP_ROWS = 2_000  # maximum rows scanned per step to build the next request
 # A key costs a replica about 20 µs, which delays its clients. 10,000 keys/s take 20% of its time.
 PAGE_ROWS = 200
 PAUSE_MS = 20
 
 
-class _Told(NamedTuple):
+class _KeyReport(NamedTuple):
     """The replicas' merged report on a key."""
 
     deleted: int
@@ -57,7 +57,7 @@ class _Told(NamedTuple):
     gone: dvv.Clock  # the deleted or superseded part of `known`
 
 
-UNKNOWN = _Told(NOT_DELETED, [], [])
+UNKNOWN = _KeyReport(NOT_DELETED, [], [])
 
 
 class _Page:
@@ -65,12 +65,12 @@ class _Page:
 
     __slots__ = (
         "due_ms",
-        "found",
         "keys",
         "knows",
         "mark",
         "ownership",
         "partition",
+        "reports",
         "req",
         "waiting",
     )
@@ -86,10 +86,10 @@ class _Page:
         self.waiting = dict.fromkeys(ownership.current)
         self.due_ms = 0
         self.knows = False  # some replica has the full history since the removal
-        self.found: dict[bytes, _Told] = {}
+        self.reports: dict[bytes, _KeyReport] = {}
 
 
-class Returning:
+class ReturnCheck:
     """Checks the partitions in which a removed node missed a garbage collection."""
 
     def __init__(self, context: NodeContext) -> None:
@@ -97,7 +97,7 @@ class Returning:
         self._outbox = context.outbox
         self.stats = context.stats
         self._quarantined_keys = context.component(QuarantinedKeys)
-        self._marks = context.component(Marks)
+        self._marks = context.component(SweepMarks)
         self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
         self._replica = context.component(Replica)
@@ -123,11 +123,11 @@ class Returning:
         if not self._marks.missed:
             return
         page = self._page
-        if page is not None and not self._stands(page):
+        if page is not None and not self._is_current(page):
             page = self._page = None
             self._at = (-1, 0, b"")
         if page is not None and not page.waiting:
-            self._sort(page)
+            self._classify(page)
             self._page = None
             self._due_ms = min(self._due_ms, now_ms + PAUSE_MS)
             return
@@ -150,19 +150,19 @@ class Returning:
         if self._quarantined_keys.count or self._reported:
             for name in self._cluster.table.names:
                 if self._detector.state(name) == UP:
-                    self._outbox.append((name, self._question(0, 0, [])))
+                    self._outbox.append((name, self._request(0, 0, [])))
         self._reported = self._quarantined_keys.count
         return now_ms + REPORT_MS
 
-    def _question(self, req: int, partition: int, keys: list[bytes]) -> Message:
+    def _request(self, req: int, partition: int, keys: list[bytes]) -> Message:
         wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
         ver, phase = self._cluster.table.ownerships[partition].epoch
-        mark, kept = self._marks.took_part(partition), self._quarantined_keys.count
+        mark, kept = self._marks.last_sweep(partition), self._quarantined_keys.count
         return m.AskDeleted(req, wait_ms, partition, ver, phase, mark, kept, keys)
 
     # --- one page ---------------------------------------------------------------------------------
 
-    def _stands(self, page: _Page) -> bool:
+    def _is_current(self, page: _Page) -> bool:
         """Return whether the page's ownership record and collection mark are still current."""
         ownership = self._cluster.table.ownerships[page.partition]
         return ownership is page.ownership and self._marks.missed.get(page.partition) == page.mark
@@ -178,7 +178,7 @@ class Returning:
 
     def _next_page(self) -> _Page | None:
         """Return the next page of keys with live values, completing partitions that have none."""
-        missed, left, most = self._marks.missed, ROWS_A_STEP, self._config.exchange_rows
+        missed, left, most = self._marks.missed, STEP_ROWS, self._config.exchange_rows
         begun, mark, upto = self._at
         partition_ids = [begun] if missed.get(begun) == mark else []
         for partition in dict.fromkeys([*partition_ids, *missed]):
@@ -190,7 +190,7 @@ class Returning:
                 rows = self._replica.rows(at, end, min(PAGE_ROWS, most), PAGE_BYTES)
                 left -= 1 + len(rows)
                 if not rows:
-                    self._marks.sorted_out(partition)
+                    self._marks.mark_checked(partition)
                     break
                 at = rows[-1][0] + b"\0"
                 self._at = (partition, missed[partition], at)
@@ -210,14 +210,14 @@ class Returning:
     def _ask(self, page: _Page, now_ms: int) -> None:
         if now_ms >= page.due_ms:
             page.due_ms = now_ms + min(RESEND_MS, self._config.background_timeout_ms)
-            question = self._question(page.req, page.partition, list(page.keys))
-            self._outbox += [(name, question) for name in page.waiting]
+            request = self._request(page.req, page.partition, list(page.keys))
+            self._outbox += [(name, request) for name in page.waiting]
 
     def on_deleted(self, sender: str, message: m.DeletedAre, sent_at_ms: int) -> None:
         """Handle a replica's list of deleted keys."""
         if not 0 <= message.arc < self._config.partitions or message.mark >= MARK_MAX:
             raise Malformed("DELETED_ARE has an invalid partition or mark")
-        self._marks.hear(message.arc, message.mark)
+        self._marks.on_collection(message.arc, message.mark)
         self._due_ms = 0
         page = self._page
         if page is None or page.req != message.req or sender not in page.waiting:
@@ -225,15 +225,15 @@ class Returning:
         for row in message.rows:
             if type(row) is not list or list(map(type, row)) != [bytes, int, bytes, bytes]:
                 raise Malformed("DELETED_ARE is a list of [storage key, deleted, known, gone]")
-            if row[0] not in page.keys or not NOT_DELETED <= row[1] <= NOT_TOLD:
+            if row[0] not in page.keys or not NOT_DELETED <= row[1] <= DELETED_NO_CLOCK:
                 raise Malformed("DELETED_ARE has an unrequested key or an invalid status")
-        told = [
-            (storage_key, _Told(status, *map(dvv.decode, clocks)))
+        reports = [
+            (storage_key, _KeyReport(status, *map(dvv.decode, clocks)))
             for storage_key, status, *clocks in message.rows
         ]
-        for storage_key, one in told:
-            other = page.found.get(storage_key, UNKNOWN)
-            page.found[storage_key] = _Told(
+        for storage_key, one in reports:
+            other = page.reports.get(storage_key, UNKNOWN)
+            page.reports[storage_key] = _KeyReport(
                 max(one.deleted, other.deleted),
                 dvv.merge(one.known, other.known),
                 dvv.merge(one.gone, other.gone),
@@ -241,15 +241,15 @@ class Returning:
         page.knows = page.knows or bool(message.knows)
         del page.waiting[sender]
 
-    def _sort(self, page: _Page) -> None:
+    def _classify(self, page: _Page) -> None:
         """Keep the rows that can be handed over, and quarantine or drop the others."""
         for storage_key in page.keys:
             record = self._replica.record(storage_key)
             if not record:
                 continue
             mine = dvv.decode(record[CHECKSUM_BYTES:])
-            deleted, known, gone = page.found.get(storage_key, UNKNOWN)
-            seen = deleted == DELETED and _has(mine, gone)
+            deleted, known, gone = page.reports.get(storage_key, UNKNOWN)
+            seen = deleted == DELETED and _covers(mine, gone)
             if page.knows and (seen or deleted == NOT_DELETED):
                 continue
             left = without_covered(mine, known)
@@ -272,6 +272,6 @@ class Returning:
             )
 
 
-def _has(mine: dvv.Clock, known: dvv.Clock) -> bool:
+def _covers(mine: dvv.Clock, known: dvv.Clock) -> bool:
     """Return whether the clock `mine` covers every write in `known`."""
     return all(dvv.counter(mine, actor) >= n for actor, n, _ in known)

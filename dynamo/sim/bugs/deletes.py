@@ -9,8 +9,8 @@ from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
-from dynamo.core.tombstones.deletions import Deletions
-from dynamo.core.tombstones.marks import Marks
+from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import Draw, deletes, returns
@@ -106,7 +106,7 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     patcher.set(TombstoneGC, "_may_collect", _may_collect)
     # Either of these would prevent the failure.
     patcher.set(Hints, "has_pending", lambda self, partition: False)
-    patcher.set(Marks, "_quarantine", lambda self, partition: None)
+    patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
 
 
 class _Sunny:
@@ -135,13 +135,13 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
 @bug("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
 def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
-    patcher.set(Marks, "_quarantine", lambda self, partition: None)
+    patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
 
 
 @bug("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
 def removed_node_believed(patcher: Patcher) -> None:
     """Replicas keep no record of purged keys, so a removed node resurrects them."""
-    patcher.set(Deletions, "note", lambda self, storage_key, obj: None)
+    patcher.set(DeletionLog, "record_purge", lambda self, storage_key, obj: None)
 
 
 @bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)

@@ -151,7 +151,7 @@ def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) ->
 
 def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     for name in hand.rest:
-        hand.nodes[name].deletions._kept.clear()
+        hand.nodes[name].deletions._holders.clear()
     found = said(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
     assert found.count('"siblings":[7]') == 2
 

@@ -173,7 +173,7 @@ def test_page_is_rechecked_after_another_collection(monkeypatch):
     for key in NEW[:6]:
         hand.end(key, context=seen[key])
     hand.run(3_500)
-    hand.nodes["n5"].marks.hear(0, hand.nodes["n1"].cluster.collected["0"].number)
+    hand.nodes["n5"].marks.on_collection(0, hand.nodes["n1"].cluster.collected["0"].number)
     hand.reunite()
     assert [key for key in NEW[:6] if hand.read("n1", key)] == []
 
