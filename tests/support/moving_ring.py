@@ -23,7 +23,7 @@ STAGES = {
 }
 
 
-class Ring(ManualRing):
+class MovingRing(ManualRing):
     """A ring whose nodes have been up long enough to vote (V7). Tests use the key "k"."""
 
     def __init__(self, nodes: int = 5, **config) -> None:
@@ -65,8 +65,8 @@ class Ring(ManualRing):
         return self.until(lambda: self.is_done(*owners), ms)
 
     def is_done(self, *owners: str) -> bool:
-        found = [node.table.ownerships[self.partition()] for node in self.nodes.values()]
-        return all(r.phase in (STABLE, DONE) and r.current == owners for r in found)
+        ownerships = [node.table.ownerships[self.partition()] for node in self.nodes.values()]
+        return all(r.phase in (STABLE, DONE) and r.current == owners for r in ownerships)
 
     def why(self) -> str:
         lines = [

@@ -9,7 +9,7 @@ from tests.support.ring_changes import commit, stage
 BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200}
 
 
-class Parted(ManualRing):
+class RemovalRing(ManualRing):
     """A ring in which the `cut` nodes can be partitioned away, removed and then reconnected."""
 
     def __init__(self, *cut: str, nodes: int = 5, **config) -> None:
@@ -68,12 +68,12 @@ def numbered(prefix: str, count: int) -> list[str]:
 OLD, NEW = numbered("old", 16), numbered("new", 24)
 
 
-def away(cut: tuple[str, ...], w: int, **config) -> Parted:
+def ring_with_removed(cut: tuple[str, ...], w: int, **config) -> RemovalRing:
     """Return a ring whose `cut` nodes accepted writes during a partition and were removed.
 
     The remaining nodes have since deleted all the OLD keys and collected tombstones.
     """
-    hand = Parted(*cut, **config)
+    hand = RemovalRing(*cut, **config)
     for key in OLD:
         hand.write(key, "old")
     hand.part()

@@ -13,9 +13,9 @@ from tests.support.manual_ring import ManualRing
 def change(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[int, dict[str, Any]]:
     message = m.Change(7, 1_000, what, msgspec.json.encode(body))
     outbox = hand.nodes[via].step(hand.now, [(b"operator", message, hand.now)], 5_000)
-    found = [answer for to, answer in outbox if to == b"operator"]
-    assert [(type(answer), answer.req) for answer in found] == [(m.Changed, 7)]
-    return found[0].done, msgspec.json.decode(found[0].body)
+    replies = [answer for to, answer in outbox if to == b"operator"]
+    assert [(type(answer), answer.req) for answer in replies] == [(m.Changed, 7)]
+    return replies[0].done, msgspec.json.decode(replies[0].body)
 
 
 def done(hand: ManualRing, via: str, what: str, /, **body: Any) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from dynamo.core.base.spaces import OBJECTS
 from tests.support.manual_ring import ManualRing
 
 
-def ring_in_hand(nodes: int = 4, **config) -> ManualRing:
+def collecting_ring(nodes: int = 4, **config) -> ManualRing:
     config = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200} | config
     return ManualRing(nodes, **config)
 

@@ -50,11 +50,11 @@ JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
 
 def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:
     before = hand.nodes[via].cluster.hash
-    ok, answer = change(hand, via, what, **body)
-    assert ok == 0, answer
-    assert sorted(answer) == ["error", "try"]
+    ok, reply = change(hand, via, what, **body)
+    assert ok == 0, reply
+    assert sorted(reply) == ["error", "try"]
     assert hand.nodes[via].cluster.hash == before, "a refused request must change nothing"
-    return answer["error"], answer["try"]
+    return reply["error"], reply["try"]
 
 
 def stage_refused(hand: ManualRing, via: str, verb: str, node: str, **more: Any) -> tuple[str, str]:
@@ -295,8 +295,8 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
     fencing all replicas."""
     hand = ManualRing(5, partitions=64, **levels)
     down(hand, "n2")
-    told = " ".join(done_plan(hand, "remove", "n2")["violations"])
-    assert "dynamo cluster remove n2 --force" in told
+    violations = " ".join(done_plan(hand, "remove", "n2")["violations"])
+    assert "dynamo cluster remove n2 --force" in violations
     commit(hand, "n1")
     node = hand.nodes["n1"]
     [task] = RingView(
@@ -338,13 +338,13 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
     stage(hand, "n1", "join", "n6", weight=2)
-    answer = commit(hand, "n1")
+    reply = commit(hand, "n1")
     (number,) = cluster.tasks
-    assert answer["task"] == goals.task_id(number)
+    assert reply["task"] == goals.task_id(number)
     assert cluster.desired_statuses["n6"] == DesiredStatus(1, IN, 2, 0)
     changed = [goal for goal in cluster.goals if goal.ver]
     assert {goal.ver for goal in changed} == {number}
-    assert len(changed) == answer["arcs"] < 64, "only changed partitions get a goal"
+    assert len(changed) == reply["arcs"] < 64, "only changed partitions get a goal"
     assert cluster.tasks[number].before == (("n6", OUT, 1),)
     assert cluster.tasks[number].started_wall_ms == 5_000
     assert [item.kind for item in cluster.staged.values()] == [""]
@@ -424,11 +424,11 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
     before = goals.target_owners(cluster)
     stage(hand, "n1", "join", "n6")
     task = commit(hand, "n1")["task"]
-    told = done(hand, "n1", "abort", task=task)
-    assert told["task"] == task
+    reply = done(hand, "n1", "abort", task=task)
+    assert reply["task"] == task
     assert cluster.desired_statuses["n6"] == DesiredStatus(2, OUT, 1, 0)
     assert goals.target_owners(cluster) == before
-    assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, told["undo"]]
+    assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, reply["undo"]]
     assert refused(hand, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
     again = done(hand, "n1", "resume", task=task)
     assert again["resumes"] == task
@@ -454,8 +454,8 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
         cluster.adopt(partition, ownership)
         if phase == ring.SWITCHED:
             cluster.adopt(partition, ring.advanced(ownership))
-    told = done(hand, "n1", "abort", task=task)
-    assert told["arcs"] == told["moves"] == 1
+    reply = done(hand, "n1", "abort", task=task)
+    assert reply["arcs"] == reply["moves"] == 1
     assert goals.current_owners(cluster)[gained[1]] == cluster.table.ownerships[gained[1]].next
     assert not any("n6" in names for names in goals.target_owners(cluster))
 
@@ -556,7 +556,7 @@ class Side:
         context.turn.wall_ms = 1
         self.cluster = context.add(ClusterState(context, me, founders))
         self.cluster.confirm()
-        alone = Alone()
+        alone = StubNode()
         for kind in (Replica, FailureDetector, Hints):
             context.add(alone, kind)
         self.changes = ChangeHandler(context, {})
@@ -580,7 +580,7 @@ class Side:
         return [(key, self.cluster.item(key)) for key in keys]
 
 
-class Alone:
+class StubNode:
     """Stub for the dependencies of `ChangeHandler`. Every peer is up unless listed in `dead`."""
 
     def __init__(self) -> None:
@@ -590,7 +590,7 @@ class Alone:
         self.trees = MerkleTrees()
 
     def states(self) -> dict[str, str]:
-        return Everybody(self.dead)
+        return PeerStates(self.dead)
 
     def state(self, name: str) -> str:
         return self.states().get(name)
@@ -599,7 +599,7 @@ class Alone:
         return {}
 
 
-class Everybody(dict):
+class PeerStates(dict):
     def __init__(self, dead: list[str]) -> None:
         self.dead = dead
 
@@ -651,7 +651,7 @@ def draw(rng: random.Random, side: Side, fresh: Iterator[str]) -> list[tuple[str
     return verbs
 
 
-def founders(rng: random.Random, count: int, zones: int) -> list[ring.Member]:
+def random_members(rng: random.Random, count: int, zones: int) -> list[ring.Member]:
     return [
         ring.Member(f"n{i}", "127.0.0.1", 1, 2, f"z{i % zones}" if zones > 1 else "")
         for i in range(1, count + 1)
@@ -677,7 +677,7 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
     """K1, K2: after a merge in any order, one replan reaches a fixpoint."""
     rng = random.Random(seed)
     config = Config(n=3, partitions=32)
-    members = founders(rng, rng.randint(3, 9), rng.randint(1, 3))
+    members = random_members(rng, rng.randint(3, 9), rng.randint(1, 3))
     sides = [Side(member.name, members, config) for member in members[: rng.randint(2, 3)]]
     fresh = iter(f"j{i}" for i in range(1_000))
     for _ in range(rng.randint(1, 4)):
@@ -704,7 +704,7 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
 def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     """If no data has moved yet, replanning from the current owners gives the joint plan."""
     config = Config(n=3, partitions=64)
-    members = founders(random.Random(1), 5, 1)
+    members = random_members(random.Random(1), 5, 1)
     left, right, both = (Side(name, members, config) for name in ("n1", "n2", "n3"))
     for side in (left, right, both):
         for name in ("n6", "n7"):
@@ -727,7 +727,7 @@ def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
 
 def test_identical_concurrent_commits_merge_into_one_task() -> None:
     config = Config(n=3, partitions=64)
-    members = founders(random.Random(1), 5, 1)
+    members = random_members(random.Random(1), 5, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
     for side in (left, right):
         side.cluster.merge("n/n6", JOINER)
@@ -739,7 +739,7 @@ def test_identical_concurrent_commits_merge_into_one_task() -> None:
 
 def crossed(zone: str = "") -> tuple[Side, Side]:
     config = Config(n=3, partitions=64)
-    members = founders(random.Random(1), 5, 1)
+    members = random_members(random.Random(1), 5, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
     left.cluster.merge("n/n6", JOINER._replace(zone=zone))
     left.commit([("join", {"node": "n6"})])
@@ -749,14 +749,14 @@ def crossed(zone: str = "") -> tuple[Side, Side]:
 
 def rounds(side: Side, count: int, start: int = 0) -> int:
     """Run `count` gossip rounds. Return the round (from 1) that replanned, or 0."""
-    found = 0
+    converged_round = 0
     for turn in range(1, count + 1):
         before = max(side.cluster.tasks)
         side.changes.run((start + turn) * side.changes._config.gossip_ms)
         if max(side.cluster.tasks) != before:
-            assert not found, "replanned more than once"
-            found = turn
-    return found
+            assert not converged_round, "replanned more than once"
+            converged_round = turn
+    return converged_round
 
 
 def test_only_the_lowest_named_live_node_replans_after_a_quiet_period() -> None:
@@ -804,7 +804,7 @@ def test_zone_change_does_not_trigger_automatic_rebalancing() -> None:
 
 def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     config = Config(n=3, partitions=16)
-    members = founders(random.Random(1), 2, 1)
+    members = random_members(random.Random(1), 2, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
     left.commit([("leave", {"node": "n1"})])
     right.commit([("leave", {"node": "n2"})])
@@ -847,7 +847,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
     rng = random.Random(1_000 + seed)
     zones = rng.randint(1, 5)
     config = Config(n=rng.choice([1, 2, 3, 3, 3, 5]), partitions=64)
-    side = Side("n1", founders(rng, rng.randint(1, 12), zones), config)
+    side = Side("n1", random_members(rng, rng.randint(1, 12), zones), config)
     flat = zones == 1
     for step in range(12):
         cluster = side.cluster
@@ -880,7 +880,7 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
 
 
 def test_removal_can_be_forced_afterwards() -> None:
-    side = Side("n1", founders(random.Random(1), 5, 1), Config(n=3, partitions=16))
+    side = Side("n1", random_members(random.Random(1), 5, 1), Config(n=3, partitions=16))
     side.changes._detector.dead = ["n4"]
     assert side.commit([("remove", {"node": "n4"})])
     assert not side.cluster.is_force_removed("n4")
@@ -897,12 +897,12 @@ def test_removal_can_be_forced_afterwards() -> None:
 def test_admin_client_stages_changes_on_a_real_node() -> None:
     with local(nodes=4, durability="memory") as nodes:
         admin, (address, *_) = AdminTransport(), nodes._addresses(["n1"]).values()
-        told = admin.change(address, "stage", {"verb": "leave", "node": "n3"}, 5.0)
-        assert told == (True, {"staged": [{"verb": "leave", "node": "n3"}]})
+        reply = admin.change(address, "stage", {"verb": "leave", "node": "n3"}, 5.0)
+        assert reply == (True, {"staged": [{"verb": "leave", "node": "n3"}]})
         assert admin.change(address, "clear", {}, 5.0) == (True, {"staged": []})
-        told = admin.change(address, "stage", {"verb": "remove", "node": "n3"}, 5.0)
-        assert told is not None
-        assert told[0] is False
-        assert told[1]["try"] == "dynamo cluster leave n3"
+        reply = admin.change(address, "stage", {"verb": "remove", "node": "n3"}, 5.0)
+        assert reply is not None
+        assert reply[0] is False
+        assert reply[1]["try"] == "dynamo cluster leave n3"
         (port,) = free_ports(1)
         assert admin.change(Address("127.0.0.1", port), "plan", {}, 0.2) is None

@@ -18,10 +18,10 @@ from tests.support.manual_ring import ManualRing
 def ask(hand: ManualRing, name: str, what: str) -> dict[str, Any]:
     inbox = [(b"asker", m.Status(1, 1_000, what), hand.now)]
     outbox = hand.nodes[name].step(hand.now, inbox)
-    found = [message for to, message in outbox if to == b"asker"]
-    assert [(type(message), message.req) for message in found] == [(m.StatusIs, 1)]
-    answer: dict[str, Any] = msgspec.json.decode(found[0].body)
-    return answer
+    replies = [message for to, message in outbox if to == b"asker"]
+    assert [(type(message), message.req) for message in replies] == [(m.StatusIs, 1)]
+    reply: dict[str, Any] = msgspec.json.decode(replies[0].body)
+    return reply
 
 
 def ask_key(hand: ManualRing, name: str, key: str = "k") -> dict[str, Any]:
@@ -95,8 +95,8 @@ def test_restarted_node_reports_partitions_behind_until_synced() -> None:
 
 
 def test_status_reports_settings_with_numeric_quorums() -> None:
-    told = ask(ManualRing(3, w=3, value_bytes_max=4096), "n1", "status")["settings"]
-    assert [told[name] for name in ("n", "r", "w", "value_bytes_max")] == [3, 2, 3, 4096]
+    report = ask(ManualRing(3, w=3, value_bytes_max=4096), "n1", "status")["settings"]
+    assert [report[name] for name in ("n", "r", "w", "value_bytes_max")] == [3, 2, 3, 4096]
 
 
 def test_status_reports_partitions_still_being_counted() -> None:
@@ -137,8 +137,8 @@ def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
     record[-1] ^= 1
     hand.stores[b].put(OBJECTS, hand.storage_key(), bytes(record))
     hand.stores[b].commit()
-    answer = ask_key(hand, b)
-    assert (answer["corrupt"], answer["row"]) == (True, None)
+    reply = ask_key(hand, b)
+    assert (reply["corrupt"], reply["row"]) == (True, None)
     assert hand.stores[b].get(CORRUPT, hand.storage_key()) is None
     assert hand.stores[b].get(OBJECTS, hand.storage_key()) == bytes(record)
 
@@ -173,17 +173,19 @@ def test_unknown_status_query_returns_an_empty_object() -> None:
 NOT_HEARD = ("unknown", "suspect", "down")  # states of a peer not heard from since startup
 
 
-def tell(hand: ManualRing, name: str, what: str, /, **body: Any) -> dict[str, Any]:
+def send_change(hand: ManualRing, name: str, what: str, /, **body: Any) -> dict[str, Any]:
     message = m.Change(2, 1_000, what, msgspec.json.encode(body))
     outbox = hand.nodes[name].step(hand.now, [(b"asker", message, hand.now)], 9_000)
-    ((_, answer),) = [sent for sent in outbox if sent[0] == b"asker"]
-    assert (type(answer), answer.req, answer.done) == (m.Changed, 2, 1), answer
-    told: dict[str, Any] = msgspec.json.decode(answer.body)
-    return told
+    ((_, reply),) = [sent for sent in outbox if sent[0] == b"asker"]
+    assert (type(reply), reply.req, reply.done) == (m.Changed, 2, 1), reply
+    report: dict[str, Any] = msgspec.json.decode(reply.body)
+    return report
 
 
 def commit(hand: ManualRing, name: str) -> str:
-    task: str = tell(hand, name, "commit", plan=tell(hand, name, "plan")["plan"])["task"]
+    task: str = send_change(hand, name, "commit", plan=send_change(hand, name, "plan")["plan"])[
+        "task"
+    ]
     return task
 
 
@@ -194,11 +196,11 @@ def test_members_lists_nodes_of_every_status() -> None:
     cluster = hand.nodes["n1"].cluster
     cluster.merge("n/n5", NodeRecord(3, "far", 7, 8, "z2"))
     cluster.merge("w/n6", DesiredStatus(2, REMOVED, 4, 0))
-    tell(hand, "n1", "stage", verb="leave", node="n2")
-    told = ask(hand, "n1", "members")
-    assert (told["node"], told["hash"], told["closed"]) == ("n1", f"{cluster.hash:016x}", "")
-    assert told["staged"] == [{"verb": "leave", "node": "n2"}]
-    rows = {row.pop("node"): row for row in told["members"]}
+    send_change(hand, "n1", "stage", verb="leave", node="n2")
+    report = ask(hand, "n1", "members")
+    assert (report["node"], report["hash"], report["closed"]) == ("n1", f"{cluster.hash:016x}", "")
+    assert report["staged"] == [{"verb": "leave", "node": "n2"}]
+    rows = {row.pop("node"): row for row in report["members"]}
     assert [(name, row["status"]) for name, row in rows.items()] == [
         ("n1", "in"),
         ("n2", "in"),
@@ -230,34 +232,34 @@ def test_members_lists_nodes_of_every_status() -> None:
 
 def test_the_table_shows_registers_and_goals() -> None:
     hand = ManualRing(4)
-    tell(hand, "n1", "stage", verb="leave", node="n2")
+    send_change(hand, "n1", "stage", verb="leave", node="n2")
     commit(hand, "n1")
     node = hand.nodes["n1"]
-    told = ask(hand, "n1", "table")
-    assert told["partitions"] == len(told["registers"]) == len(told["goals"]) == 8
-    assert (told["n"], told["ring"]) == (3, node.table.version)
+    report = ask(hand, "n1", "table")
+    assert report["partitions"] == len(report["registers"]) == len(report["goals"]) == 8
+    assert (report["n"], report["ring"]) == (3, node.table.version)
     for partition, ownership in enumerate(node.table.ownerships):
-        assert told["registers"][partition] == [
+        assert report["registers"][partition] == [
             ownership.ver,
             ownership.phase,
             list(ownership.current),
             [],
         ]
-        assert told["goals"][partition] == list(node.cluster.goals[partition].owners)
+        assert report["goals"][partition] == list(node.cluster.goals[partition].owners)
 
 
 def test_task_shows_changes_progress_and_blockers() -> None:
     hand = ManualRing(4)
     cluster = hand.nodes["n1"].cluster
     cluster.merge("n/n5", NodeRecord(1, "far", 7, 8, ""))
-    tell(hand, "n1", "stage", verb="join", node="n5")
-    tell(hand, "n1", "stage", verb="leave", node="n2")
+    send_change(hand, "n1", "stage", verb="join", node="n5")
+    send_change(hand, "n1", "stage", verb="leave", node="n2")
     task = commit(hand, "n1")
-    (told,) = ask(hand, "n1", "tasks")["tasks"]
-    assert told.pop("arcs") > 0
-    (waits,) = told.pop("waiting")
+    (report,) = ask(hand, "n1", "tasks")["tasks"]
+    assert report.pop("arcs") > 0
+    (waits,) = report.pop("waiting")
     assert waits.endswith(f"{partitions_gained(cluster, 'n5')} partitions waiting for it")
-    assert told == {
+    assert report == {
         "task": task,
         "state": "running",
         "started_wall_ms": 9_000,
@@ -266,21 +268,24 @@ def test_task_shows_changes_progress_and_blockers() -> None:
         "waiting_here": [],
     }
     arrive(cluster)
-    (told,) = ask(hand, "n1", "tasks")["tasks"]
-    assert told["arcs"] == told["arcs_done"]
-    assert (told["state"], told["waiting"]) == ("running", ["n2 is handing off its remaining data"])
+    (report,) = ask(hand, "n1", "tasks")["tasks"]
+    assert report["arcs"] == report["arcs_done"]
+    assert (report["state"], report["waiting"]) == (
+        "running",
+        ["n2 is handing off its remaining data"],
+    )
     hand.kill("n2")
     hand.run(hand.config.suspicion_ms + 200)
-    (told,) = ask(hand, "n1", "tasks")["tasks"]
-    assert told["waiting"][0].endswith("if it will not come back: dynamo cluster remove n2")
+    (report,) = ask(hand, "n1", "tasks")["tasks"]
+    assert report["waiting"][0].endswith("if it will not come back: dynamo cluster remove n2")
     cluster.change("w/n2", DesiredStatus(3, LEFT, 1, 0))
-    (told,) = ask(hand, "n1", "tasks")["tasks"]
-    assert (told["state"], told["waiting"]) == ("done", [])
+    (report,) = ask(hand, "n1", "tasks")["tasks"]
+    assert (report["state"], report["waiting"]) == ("done", [])
 
 
 def test_task_blocked_by_an_unsynced_replica_names_the_node_it_needs() -> None:
     hand = ManualRing(5)
-    tell(hand, "n4", "stage", verb="leave", node="n1")
+    send_change(hand, "n4", "stage", verb="leave", node="n1")
     for name in ("n3", "n5"):
         hand.kill(name)
     hand.wipe("n5")
@@ -302,15 +307,15 @@ def test_tasks_report_aborted_and_superseded_states() -> None:
     cluster = hand.nodes["n1"].cluster
     for name in ("n5", "n6"):
         cluster.merge(f"n/{name}", NodeRecord(1, "far", 7, 8, ""))
-    tell(hand, "n1", "stage", verb="join", node="n5")
+    send_change(hand, "n1", "stage", verb="join", node="n5")
     first = commit(hand, "n1")
-    tell(hand, "n1", "abort", task=first)
-    told = {task["task"]: task for task in ask(hand, "n1", "tasks")["tasks"]}
-    assert told[first]["state"] == "aborted"
-    (undo,) = [task for name, task in told.items() if name != first]
+    send_change(hand, "n1", "abort", task=first)
+    report = {task["task"]: task for task in ask(hand, "n1", "tasks")["tasks"]}
+    assert report[first]["state"] == "aborted"
+    (undo,) = [task for name, task in report.items() if name != first]
     assert (undo["state"], undo["changes"]) == ("done", [f"roll back {first}"])
-    tell(hand, "n1", "resume", task=first)
-    tell(hand, "n1", "stage", verb="replace", node="n1", by="n6")
+    send_change(hand, "n1", "resume", task=first)
+    send_change(hand, "n1", "stage", verb="replace", node="n1", by="n6")
     last = commit(hand, "n1")
     tasks = ask(hand, "n1", "tasks")["tasks"]
     assert tasks[0]["task"] == last, "the newest task is listed first"
@@ -339,20 +344,20 @@ def test_transfers_and_gossip_queries_return_component_reports() -> None:
     inspection._callbacks = inspection._callbacks._replace(
         transfer_views=movers, rate=lambda: 12, gossip=lambda: {"rounds": 4}
     )
-    told = ask(hand, "n1", "transfers")
-    assert [line["what"] for line in told["transfers"]] == ["copy", "drop"]
-    assert told["rate_bytes_per_s"] == 12
-    assert told["limit_bytes_per_s"] == hand.config.transfer_bytes_per_s
-    told = ask(hand, "n2", "gossip")
-    assert (told["node"], told["hash"]) == ("n2", f"{hand.nodes['n2'].cluster.hash:016x}")
-    assert list(told["peers"]) == ["n1", "n3"]
-    told = ask(hand, "n1", "gossip")
-    assert told == {"node": "n1", "hash": f"{hand.nodes['n1'].cluster.hash:016x}", "rounds": 4}
+    report = ask(hand, "n1", "transfers")
+    assert [line["what"] for line in report["transfers"]] == ["copy", "drop"]
+    assert report["rate_bytes_per_s"] == 12
+    assert report["limit_bytes_per_s"] == hand.config.transfer_bytes_per_s
+    report = ask(hand, "n2", "gossip")
+    assert (report["node"], report["hash"]) == ("n2", f"{hand.nodes['n2'].cluster.hash:016x}")
+    assert list(report["peers"]) == ["n1", "n3"]
+    report = ask(hand, "n1", "gossip")
+    assert report == {"node": "n1", "hash": f"{hand.nodes['n1'].cluster.hash:016x}", "rounds": 4}
 
 
 def test_status_reports_draining() -> None:
     hand = ManualRing(3)
     assert ask(hand, "n1", "status")["draining"] is False
-    tell(hand, "n1", "drain")
+    send_change(hand, "n1", "drain")
     assert ask(hand, "n1", "status")["draining"] is True
     assert "drained" in ask(hand, "n1", "members")["closed"]

@@ -171,8 +171,8 @@ def test_equal_replicas_exchange_roots_and_nothing_else():
     for node in hand.nodes.values():
         node.exchange.hurry_all()
     hand.run(20)
-    found = {type(msg) for _, _, msg in hand.sent} - {m.Ping, m.Pong}
-    assert found == {m.Roots, m.RootsAre}
+    kinds = {type(msg) for _, _, msg in hand.sent} - {m.Ping, m.Pong}
+    assert kinds == {m.Roots, m.RootsAre}
 
 
 def test_in_flight_write_does_not_trigger_a_key_comparison():
@@ -294,12 +294,12 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     hand.kill(a)
     hand.wipe(a)
     # Block every other way of learning the register.
-    told = (m.Items, m.Buckets, m.Gossip)
+    gossip_kinds = (m.Items, m.Buckets, m.Gossip)
     other = next(name for name in hand.names if name not in (a, b, c))
     coming = ring.proposal(3, ring.COPYING, (a, b, c), (other, b, c))
     hand.start(a)
     hand.run(3)
-    hand.lose = lambda src, dst, message: type(message) in (*told, m.Registered, m.Register)
+    hand.lose = lambda src, dst, message: type(message) in (*gossip_kinds, m.Registered, m.Register)
     for name in (b, c):
         hand.nodes[name].cluster.adopt(partition, coming)
     hand.kill(other)
@@ -308,7 +308,7 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     hand.nodes[a].exchange.hurry_all()
     hand.run(1500)
     assert not hand.nodes[a].replica.identity.synced(partition)
-    hand.lose = lambda src, dst, message: type(message) in told
+    hand.lose = lambda src, dst, message: type(message) in gossip_kinds
     hand.run(1500)
     assert hand.nodes[a].table.ownerships[partition] == coming
     assert hand.nodes[a].replica.identity.synced(partition)
@@ -326,8 +326,8 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     hand.start(c)
     hand.run(300)
     w1 = next(iter(hand.nodes[a].replica.superseded_ids))
-    told = [msg for _, dst, msg in hand.sent if dst == c and isinstance(msg, m.RootsAre)]
-    assert any(w1 in ids for msg in told for _, ids in msg.dead), "c received the put id"
+    replies = [msg for _, dst, msg in hand.sent if dst == c and isinstance(msg, m.RootsAre)]
+    assert any(w1 in ids for msg in replies for _, ids in msg.dead), "c received the put id"
     assert w1 not in hand.nodes[c].replica.superseded_ids
     hand.heal()
     hand.settle(1_500)
@@ -601,7 +601,7 @@ def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
     assert throttle.ready_at_ms(now) > 1 << 60
 
 
-def ask_people(hand: ManualRing, name: str, kind: type[m.Message], what: str, **body) -> dict:
+def admin_request(hand: ManualRing, name: str, kind: type[m.Message], what: str, **body) -> dict:
     """Send a STATUS or CHANGE request and return the decoded response."""
     more = [msgspec.json.encode(body)] if kind is m.Change else []
     hand.replies.clear()
@@ -614,20 +614,20 @@ def test_operator_can_inspect_trigger_throttle_and_pause_repair():
     hand = ManualRing(partitions=2, exchange_ms=1_000_000, replica_timeout_ms=100_000)
     load(hand, 30, missing_at="n3")
     hand.run(500)
-    seen = ask_people(hand, "n1", m.Status, "repair")
+    seen = admin_request(hand, "n1", m.Status, "repair")
     assert [pair[:2] for pair in seen["pairs"]] == [[0, "n2"], [1, "n2"], [0, "n3"], [1, "n3"]]
     assert seen["oldest_ms"] >= 500
-    assert ask_people(hand, "n1", m.Change, "repair", do="compare", arcs=[1])["paused"] is False
+    assert admin_request(hand, "n1", m.Change, "repair", do="compare", arcs=[1])["paused"] is False
     hand.run(300)
     ages = {
-        tuple(pair[:2]): pair[2:] for pair in ask_people(hand, "n1", m.Status, "repair")["pairs"]
+        tuple(pair[:2]): pair[2:] for pair in admin_request(hand, "n1", m.Status, "repair")["pairs"]
     }
     assert ages[1, "n2"][0] < 400 < ages[0, "n2"][0]
-    changed = ask_people(hand, "n1", m.Change, "repair", do="rate", bytes_per_s=5_000)
+    changed = admin_request(hand, "n1", m.Change, "repair", do="rate", bytes_per_s=5_000)
     assert changed["rate_bytes_per_s"] == 5_000
-    assert ask_people(hand, "n1", m.Change, "repair", do="pause")["paused"] is True
+    assert admin_request(hand, "n1", m.Change, "repair", do="pause")["paused"] is True
     for wrong in ({"do": "rate", "bytes_per_s": 0}, {"do": "compare", "arcs": [2]}, {"do": "fly"}):
-        assert "error" in ask_people(hand, "n1", m.Change, "repair", **wrong)
+        assert "error" in admin_request(hand, "n1", m.Change, "repair", **wrong)
 
 
 @pytest.mark.parametrize(

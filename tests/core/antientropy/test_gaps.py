@@ -19,7 +19,7 @@ from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
 from tests.support.manual_ring import ManualRing, never
-from tests.support.moving_ring import Ring
+from tests.support.moving_ring import MovingRing
 
 ALL = (b"", None)
 
@@ -311,8 +311,8 @@ def test_commands_report_lost_keys_until_the_loss_is_accepted(
     with local(nodes=1, path=tmp_path / "ring", partitions=16) as ring:
         monkeypatch.setenv("DYNAMO_URL", ring.url)
         ring.stop("n1")
-        made = load(ring.path / "n1" / "node.toml", {})
-        store = open_store(made.data_dir, made.durability, made.label, made.name)
+        settings = load(ring.path / "n1" / "node.toml", {})
+        store = open_store(settings.data_dir, settings.durability, settings.label, settings.name)
         store.put(META, KEY, msgspec.msgpack.encode({3: [12, True], 5: [1, True]}))
         store.close()
         ring.start("n1")
@@ -335,7 +335,7 @@ def test_commands_report_lost_keys_until_the_loss_is_accepted(
 
 def test_incoming_replica_that_loses_rows_resyncs_before_the_switch():
     """The rows are lost after the last one arrives, but before the transfer is confirmed."""
-    hand = Ring(partitions=1, exchange_rows=2)
+    hand = MovingRing(partitions=1, exchange_rows=2)
     new = hand.spare[0]
     goal = (new, hand.b, hand.c)
 

@@ -8,7 +8,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import Ring
+from tests.support.moving_ring import MovingRing
 
 
 def test_a_page_of_large_values_is_bounded_in_bytes():
@@ -32,7 +32,7 @@ def test_a_page_of_large_values_is_bounded_in_bytes():
 
 def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     """X1 regression: with one replica dead and one unsynced, the partition could not move."""
-    hand = Ring()
+    hand = MovingRing()
     x = hand.spare[0]
     hand.kill(hand.a)
     hand.run(400)
@@ -75,8 +75,8 @@ def test_corrupt_row_does_not_truncate_a_page():
     assert record is not None
     hand.stores["n1"].put(OBJECTS, storage_keys[3], record[:-1] + b"?")
     low, high = ring.partition_range(0)
-    found, upto = read_page(hand.nodes["n1"].replica, low, high, [[low, high]], 1_000)
-    assert [storage_key for storage_key, _ in found] == [
+    rows, upto = read_page(hand.nodes["n1"].replica, low, high, [[low, high]], 1_000)
+    assert [storage_key for storage_key, _ in rows] == [
         storage_key for storage_key in storage_keys if storage_key != storage_keys[3]
     ]
     assert upto > storage_keys[5]

@@ -28,9 +28,9 @@ FIRST = {
 
 
 def cluster(store: Any = None) -> ClusterState:
-    found = cluster_state(Config(partitions=8), FOUNDERS[0], FOUNDERS, store, FIRST)
-    found.confirm()
-    return found
+    state = cluster_state(Config(partitions=8), FOUNDERS[0], FOUNDERS, store, FIRST)
+    state.confirm()
+    return state
 
 
 def put(bucket: str, key: str, flags: int = 0) -> Message:

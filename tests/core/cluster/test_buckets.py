@@ -39,8 +39,8 @@ def change(ring: Any, bucket: str = "61", **wanted: Any) -> dict[str, Any]:
 def test_change_keeps_other_properties_and_none_resets_to_default():
     ring = cluster()
     change(ring, conflicts="newest", r="all")
-    told = change(ring, ttl_ms=5000, w=2)
-    assert told == {
+    report = change(ring, ttl_ms=5000, w=2)
+    assert report == {
         "bucket": "61",
         "conflicts": "newest",
         "type": None,
@@ -48,7 +48,7 @@ def test_change_keeps_other_properties_and_none_resets_to_default():
         "w": 2,
         "ttl_ms": 5000,
     }
-    assert list_buckets(ring.properties) == [told]
+    assert list_buckets(ring.properties) == [report]
     before = ring.hash
     change(ring, ttl_ms=5000)
     assert ring.hash == before, "a no-op change leaves nothing to gossip"
@@ -307,8 +307,8 @@ def use(kv: Any) -> None:
     """Check the properties API, on a simulated ring or a fake client."""
     sessions = kv.bucket("sessions")
     assert sessions.properties() == dynamo.Properties()
-    made = sessions.set_properties(conflicts="newest", ttl=60, r="all")
-    assert made == sessions.properties() == dynamo.Properties("newest", None, "all", None, 60)
+    properties = sessions.set_properties(conflicts="newest", ttl=60, r="all")
+    assert properties == sessions.properties() == dynamo.Properties("newest", None, "all", None, 60)
     for number in range(4):
         assert not sessions.put("ada", number, context=None).siblings
     assert sessions["ada"] == 3

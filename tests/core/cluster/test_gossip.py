@@ -74,8 +74,8 @@ class Ring(ManualRing):
             if dst[0] == "@":
                 port = int(dst.rpartition(":")[2])
             else:
-                found = self.nodes[src].cluster.member(dst)
-                port = found.peer_port if found else 0
+                member = self.nodes[src].cluster.member(dst)
+                port = member.peer_port if member else 0
             dst = next((name for name, place in self.places.items() if place == port), "nobody")
         super()._send(src, dst, message)
 
@@ -97,12 +97,12 @@ class Ring(ManualRing):
         return len({self.cluster(name).hash for name in names or self.nodes}) == 1
 
 
-def promise(some: Ring) -> list[int]:
+def ring_settings(some: Ring) -> list[int]:
     return [some.config.n, 2, 2, some.config.partitions]
 
 
 def items_message(some: Ring, items, step: int = g.NEWS, heard: int = 0) -> m.Message:
-    return m.Items(promise(some), 1, heard, step, [list(x) for x in items], [], LEVEL)
+    return m.Items(ring_settings(some), 1, heard, step, [list(x) for x in items], [], LEVEL)
 
 
 def status_item(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
@@ -225,8 +225,8 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     bucket = 2 * it.PARTITIONS_PER_BUCKET * 60
     assert len(sizes) > 8
     assert max(sizes) < g.MESSAGE_BYTES + bucket
-    told = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
-    assert not told, "a new node does not send the state back"
+    messages = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
+    assert not messages, "a new node does not send the state back"
 
 
 @pytest.mark.thorough
@@ -257,8 +257,8 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
     some.sent.clear()
     some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(40)
-    told = [name for name in some.nodes if some.cluster(name).is_member("n9")]
-    assert len(told) >= 6
+    reached = [name for name in some.nodes if some.cluster(name).is_member("n9")]
+    assert len(reached) >= 6
     words = [message for name in some.nodes for message in some.spoken(name)]
     assert len(words) <= 8 * g.PUSH_PEERS, "each node forwards the update once"
 
@@ -434,10 +434,10 @@ def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
         some.tell("n1", "n2", m.Fetch(seq, 100, some.full(), 1, 0, b""))
     assert some.nodes["n2"].stats["refused_of_strangers"] == refused + 50
     assert not [x for x in some.sent if x[0] == "n2" and isinstance(x[2], (m.Fetched, m.Refused))]
-    told = [
+    messages = [
         x for x in some.spoken("n2", "n1", m.Items) if x.items == [status_item("n1", it.REMOVED)]
     ]
-    assert len(told) == 1
+    assert len(messages) == 1
 
 
 def test_only_the_address_is_accepted_from_a_removed_node():
@@ -618,7 +618,7 @@ MESSAGES = (
 
 
 @pytest.fixture(scope="module")
-def standing() -> Ring:
+def shared_ring() -> Ring:
     """One ring, shared by all generated examples."""
     return Ring()
 
@@ -686,11 +686,13 @@ def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
 
 
 def measured(nodes: int) -> gossiping.Figures:
-    found = gossiping.measure(nodes)
-    assert found.rounds <= 12
-    assert 60 <= found.idle_bytes_per_s <= 200, "a request and a response of 60 to 100 bytes each"
-    assert found.frame_bytes_max <= g.MESSAGE_BYTES + 6_000
-    return found
+    measurement = gossiping.measure(nodes)
+    assert measurement.rounds <= 12
+    assert 60 <= measurement.idle_bytes_per_s <= 200, (
+        "a request and a response of 60 to 100 bytes each"
+    )
+    assert measurement.frame_bytes_max <= g.MESSAGE_BYTES + 6_000
+    return measurement
 
 
 def test_change_reaches_a_hundred_nodes_within_twelve_rounds():
@@ -712,11 +714,11 @@ def test_rounds_converge_without_pushed_updates():
 
 def test_a_burst_of_register_changes_does_not_flood():
     """With 500 changes a second, each known to four nodes at once, updates are batched."""
-    found = gossiping.burst()
-    told = 500 * 80
-    assert found.change_bytes_per_s < 3 * told
-    assert found.rounds <= 3
-    assert found.change_frames_per_s < 60
+    measurement = gossiping.burst()
+    change_bytes = 500 * 80
+    assert measurement.change_bytes_per_s < 3 * change_bytes
+    assert measurement.rounds <= 3
+    assert measurement.change_frames_per_s < 60
 
 
 def test_gossip_simulation_is_deterministic():

@@ -18,7 +18,7 @@ from dynamo.core.cluster.failure_detector import (
     UP,
     FailureDetector,
 )
-from tests.support.failure_detector import CONFIG, watching
+from tests.support.failure_detector import CONFIG, fast_detector
 from tests.support.manual_ring import ManualRing
 
 
@@ -27,7 +27,7 @@ class Watch:
 
     def __init__(self) -> None:
         self.now = 0
-        self.detector = watching("n1", ["n2"])
+        self.detector = fast_detector("n1", ["n2"])
         self.outbox, self.events = self.detector._outbox, self.detector._events
 
     def run(self, ms: int, heard: bool = False) -> str:
@@ -150,7 +150,7 @@ class Net:
         self.names = [f"n{i}" for i in range(nodes)]
         self.rng = random.Random(seed)
         self.now = 0
-        self.nodes = {name: watching(name, self.names, config=config) for name in self.names}
+        self.nodes = {name: fast_detector(name, self.names, config=config) for name in self.names}
         for i, node in enumerate(self.nodes.values()):
             node._rng = random.Random(seed * 100 + i)
         self.flying: list = []
@@ -258,7 +258,7 @@ def test_late_indirect_response_to_an_earlier_probe_is_ignored():
 
 
 def test_relayed_probes_are_bounded_and_validated():
-    helper = watching("n1", ["n2", "n3"])
+    helper = fast_detector("n1", ["n2", "n3"])
     for seq in range(RELAYS_MAX + 5):
         helper.on_ping_for("n2", m.PingFor(seq, "n3"), 0)
     assert len(helper._relays) == RELAYS_MAX
@@ -351,7 +351,7 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
 def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
     names = [f"p{i}" for i in range(1000)]
     config = Config(probe_ms=1000, probe_timeout_ms=300, suspicion_ms=8000)
-    detector = watching("me", names, config=config)
+    detector = fast_detector("me", names, config=config)
     now, per_step, turns = 0, [], 0
     probed: Counter = Counter()
     while now < 100_000:
@@ -376,7 +376,7 @@ def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
 def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():
     """A healthy peer may have been silent for half a minute simply because it was not probed."""
     names = [f"p{i}" for i in range(200)]
-    detector = watching("me", names)
+    detector = fast_detector("me", names)
     at: dict[str, list[int]] = {"probe": []}
     for now in range(3_000):
         detector.run(now)

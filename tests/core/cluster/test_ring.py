@@ -57,10 +57,10 @@ def test_fallbacks_are_the_usable_non_replica_nodes():
     table = OwnershipTable(members(7), 3, 64)
     for partition in range(64):
         owners = table.owners(partition)
-        found = table.fallbacks(partition, lambda name: True)
-        assert sorted([*found, *owners]) == [f"n{i}" for i in range(7)]
-        usable = table.fallbacks(partition, found[0].__ne__)
-        assert usable == found[1:]
+        fallbacks = table.fallbacks(partition, lambda name: True)
+        assert sorted([*fallbacks, *owners]) == [f"n{i}" for i in range(7)]
+        usable = table.fallbacks(partition, fallbacks[0].__ne__)
+        assert usable == fallbacks[1:]
     assert OwnershipTable(members(3), 3, 64).fallbacks(0, lambda name: True) == []
     assert (
         len({tuple(table.fallbacks(partition, lambda name: True)) for partition in range(64)}) > 8

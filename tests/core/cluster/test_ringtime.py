@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.sim import Ring
-from tests.support.failure_detector import CONFIG, watching
+from tests.support.failure_detector import CONFIG, fast_detector
 
 NOW_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
     """Return (offset of ring time, estimated skew of the local clock) for each node."""
-    found = []
+    ring_times = []
     for me, own_ms in enumerate(ahead_ms):
         clocks = RingTime()
         for other, its_ms in enumerate(ahead_ms):
@@ -25,8 +25,10 @@ def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
                 clocks.record(f"n{other}", NOW_MS + its_ms, mono_ms)
         wall_ms = NOW_MS + own_ms + 700
         now_ms = mono_ms + 700
-        found.append((clocks.at(now_ms, wall_ms) - NOW_MS - 700, clocks.ahead_ms(now_ms, wall_ms)))
-    return found
+        ring_times.append(
+            (clocks.at(now_ms, wall_ms) - NOW_MS - 700, clocks.ahead_ms(now_ms, wall_ms))
+        )
+    return ring_times
 
 
 @pytest.mark.parametrize("off_ms", [HOUR_MS, -HOUR_MS, 365 * 24 * HOUR_MS])
@@ -77,7 +79,7 @@ def test_local_clock_jump_does_not_move_ring_time_while_peers_are_known():
 
 
 def test_timely_probe_responses_are_preferred_as_clock_samples():
-    node = watching("n1", ["n2", "n3"])
+    node = fast_detector("n1", ["n2", "n3"])
     node.run(0)
     node.heard("n2", 5)
     assert node.ring_time(5, NOW_MS) == NOW_MS

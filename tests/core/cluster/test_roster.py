@@ -258,13 +258,13 @@ BAD = [
 def test_invalid_item_is_rejected_without_effect(key, item):
     """G3: one flipped bit in a gossiped counter can stop a whole ring."""
     some = cluster()
-    before, people = everything(some), some.membership_version
+    before, version = everything(some), some.membership_version
     some.changed_keys.clear()
     with pytest.raises(Malformed):
         some.merge(key, item)
     assert some.merge_all([(key, item)]) == (0, 1)
     assert some.stats["ring_items_refused"] == 1
-    assert (everything(some), some.membership_version, some.changed_keys) == (before, people, {})
+    assert (everything(some), some.membership_version, some.changed_keys) == (before, version, {})
     some.check()
 
 
@@ -446,10 +446,10 @@ def test_initial_members_agree_except_for_their_own_records():
 
 def test_merged_items_update_the_table_and_change_trackers():
     some = cluster()
-    changes, people = some.table.changes, some.membership_version
+    changes, version = some.table.changes, some.membership_version
     some.merge_all([("n/n4", (1, "h", 1, 2, "z")), ("w/n4", (1, it.IN, 3, 0))])
     assert some.table.members["n4"] == Member("n4", "h", 1, 2, "z", 3)
-    assert some.membership_version == people + 1, "items merged together count as one change"
+    assert some.membership_version == version + 1, "items merged together count as one change"
     assert some.table.changes > changes
     assert some.peers() == ["n2", "n3", "n4"]
     some.changed_partitions.clear()

@@ -6,13 +6,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import ABSTAIN_MS
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import Ring
+from tests.support.moving_ring import MovingRing
 
 
 def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(monkeypatch):
     """G5 regression: it checked its partitions during the transfer, but not at the end."""
     monkeypatch.setattr("dynamo.core.cluster.gossip.MESSAGE_BYTES", 200)
-    hand = Ring(partitions=64)
+    hand = MovingRing(partitions=64)
     new = hand.spare[0]
     hand.isolate(new)
     hand.run(400)
@@ -24,7 +24,7 @@ def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(mon
     hand.until_done(new, hand.b, hand.c)
 
 
-class Wide(Ring):
+class Wide(MovingRing):
     """A ring with N=5 and no periodic anti-entropy, so that only moves transfer rows."""
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ def test_leave_completes_under_continuous_writes_to_one_key():
 
 def test_a_node_with_a_full_disk_may_leave():
     """Regression: the remaining node waited for the leaving node to store what it lacked."""
-    hand = Ring(nodes=2, n=2)
+    hand = MovingRing(nodes=2, n=2)
     a, b = hand.owners()
     hand.stores[a].disk_full = True
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == a

@@ -18,14 +18,14 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety import paxos
-from tests.support.moving_ring import Ring
+from tests.support.moving_ring import MovingRing
 
 pytestmark = pytest.mark.thorough
 
 KEYS = ("k", "key1", "key2")
 
 
-class Storm(Ring):
+class Storm(MovingRing):
     def __init__(self, seed: int, wipes: bool = False, **config) -> None:
         self.rng = random.Random(seed)
         self.later: list[tuple[int, int, tuple]] = []
@@ -180,14 +180,14 @@ class Storm(Ring):
                 assert self.acked[key] <= set(self.values(name, key)), (name, key)
 
     def at_goal(self, partition: int) -> bool:
-        found = {
+        ownerships = {
             (node.table.ownerships[partition][:3], node.cluster.goals[partition])
             for node in self.nodes.values()
         }
         ownership = next(iter(self.nodes.values())).table.ownerships[partition]
-        goal = next(iter(found))[1].owners
+        goal = next(iter(ownerships))[1].owners
         return (
-            len(found) == 1
+            len(ownerships) == 1
             and not ownership.next
             and sorted(goal or ownership.current) == sorted(ownership.current)
         )

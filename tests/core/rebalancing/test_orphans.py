@@ -89,8 +89,8 @@ class Ring(ManualRing):
                 assert merged == held, f"O1: {owner} lacks what {name} drops"
 
     def rows(self, name: str) -> dict[bytes, bytes]:
-        found = self.stores[name].scan(OBJECTS)
-        return {storage_key: record[CHECKSUM_BYTES:] for storage_key, record in found}
+        rows = self.stores[name].scan(OBJECTS)
+        return {storage_key: record[CHECKSUM_BYTES:] for storage_key, record in rows}
 
     def fill(self, keys: int = 10, via: str = "n1", value: str = "v") -> list[str]:
         names = [f"{value}{i}" for i in range(keys)]
@@ -589,8 +589,8 @@ def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
     hand.run(SCAN_MS // 2)
     hand.give(*NEW)
     hand.run(SCAN_MS + 200)
-    told = [event for event in hand.nodes["n1"].events if event[0] == "dropped"]
-    assert told == [("dropped", "16 partitions with 100 rows")]
+    events = [event for event in hand.nodes["n1"].events if event[0] == "dropped"]
+    assert events == [("dropped", "16 partitions with 100 rows")]
 
 
 def test_transfer_view_names_the_receiving_node(monkeypatch):

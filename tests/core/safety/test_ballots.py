@@ -65,13 +65,13 @@ def test_force_removed_replicas_are_excluded_from_quorums():
 
 def test_a_goal_is_reached_one_replica_at_a_time():
     def way(current, goal, gone=()):
-        found = [tuple(current)]
-        while after := paxos.next_step(found[-1], goal, gone.__contains__):
-            found.append(after)
-        for one, other in pairwise(found):
+        steps = [tuple(current)]
+        while after := paxos.next_step(steps[-1], goal, gone.__contains__):
+            steps.append(after)
+        for one, other in pairwise(steps):
             assert len({*other} - {*one}) <= 1, "at most one node gains the partition"
             assert len({*one} - {*other}) <= 1, "at most one node loses the partition"
-        return ["".join(owners) for owners in found]
+        return ["".join(owners) for owners in steps]
 
     assert way("abc", "abc") == ["abc"]
     assert way("abc", "cab") == ["abc"], "reordering the replicas needs no move"

@@ -15,7 +15,7 @@ from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import CLUSTER, ManualRing
 
 
-class Twins(ManualRing):
+class DuplicatesRing(ManualRing):
     """A `ManualRing` in which several processes can share a name, each at its own address.
 
     `nodes` is keyed by handle. Frames go to the address that the sender has for a node.
@@ -62,8 +62,8 @@ class Twins(ManualRing):
     def _send(self, src: str, dst, message: m.Message) -> None:
         if isinstance(dst, str):
             port = int(dst.rpartition(":")[2]) if dst[0] == "@" else 0
-            if not port and (found := self.nodes[src].cluster.member(dst)):
-                port = found.peer_port
+            if not port and (member := self.nodes[src].cluster.member(dst)):
+                port = member.peer_port
             dst = next((handle for handle, at in self.places.items() if at == port), "nobody")
         super()._send(src, dst, message)
         if not isinstance(dst, bytes) and self.names_of[src] != src:
@@ -87,7 +87,7 @@ class Twins(ManualRing):
 
 
 def test_clone_started_next_to_its_original_yields_without_effect():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
     known = ring.nodes["n1"].cluster.records["n3"]
@@ -106,14 +106,14 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     assert ring.stores["n3"].get(3, b"incarnation") == incarnation
     assert ring.nodes["n3"].ready
     for name in ("n1", "n2", "n3"):
-        told = ring.nodes[name].inspection.status()
-        assert told["duplicates"] == {"n3": ["10.0.0.1:6004"]}
-        assert told["duplicate_of"] == ""
+        status = ring.nodes[name].inspection.status()
+        assert status["duplicates"] == {"n3": ["10.0.0.1:6004"]}
+        assert status["duplicate_of"] == ""
     assert copy.inspection.status()["duplicate_of"] == "10.0.0.1:6003"
 
 
 def test_yielded_clone_rejects_writes():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.clone("n3", "copy")
     ring.start("copy")
     ring.run(30)
@@ -124,7 +124,7 @@ def test_yielded_clone_rejects_writes():
 
 
 def test_clone_replaces_a_down_node_and_the_returning_original_yields():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
     ring.kill("n3")
@@ -146,7 +146,7 @@ def test_clone_replaces_a_down_node_and_the_returning_original_yields():
 
 
 def test_original_wins_after_both_served_during_a_network_partition():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
     assert sorted(ring.serving("n3")) == ["copy", "n3"], "neither can detect the other"
@@ -169,13 +169,15 @@ def test_original_wins_after_both_served_during_a_network_partition():
 
 
 def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
     ring.run(400)
-    told = (m.Gossip, m.Buckets, m.Items)
-    ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, told)
+    gossip_kinds = (m.Gossip, m.Buckets, m.Items)
+    ring.lose = lambda src, dst, message: (
+        "copy" in (src, dst) and not isinstance(message, gossip_kinds)
+    )
     ring.run(400)
     assert copy.stats["rolled_back"] == 1
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
@@ -186,7 +188,7 @@ def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
 
 
 def test_exactly_one_of_two_identical_clones_serves():
-    ring = Twins()
+    ring = DuplicatesRing()
     for handle in ("one", "two"):
         ring.clone("n3", handle)
     ring.kill("n3")
@@ -198,7 +200,7 @@ def test_exactly_one_of_two_identical_clones_serves():
 
 
 def test_moved_node_serves_once_its_old_address_does_not_respond():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v")
     ring.kill("n3")
     ring.places["n3"] = 7050
@@ -214,7 +216,7 @@ def test_moved_node_serves_once_its_old_address_does_not_respond():
 
 def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
     """The ring knows later boots of both at other addresses, and responds to those."""
-    ring = Twins(5)
+    ring = DuplicatesRing(5)
     for name, handle in (("n4", "copy4"), ("n5", "copy5")):
         ring.clone(name, handle)
         ring.kill(name)
@@ -239,7 +241,7 @@ def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
 
 
 def test_returning_peer_does_not_revert_a_moved_nodes_address():
-    ring = Twins(5)
+    ring = DuplicatesRing(5)
     ring.kill("n2")
     ring.kill("n3")
     ring.places["n3"] = 7050
@@ -252,13 +254,13 @@ def test_returning_peer_does_not_revert_a_moved_nodes_address():
     assert ring.stores["n3"].get(3, b"incarnation") == before
 
 
-def claim(ring: Twins, rank: int, answers: int = 0, port: int = 7090) -> m.Message:
+def claim(ring: DuplicatesRing, rank: int, answers: int = 0, port: int = 7090) -> m.Message:
     return m.Claim("n3", rank, 5, answers, 1 << 20, 9, "10.0.0.1", port - 1000, port)
 
 
 def test_node_yields_only_to_a_claim_that_responds_to_it():
     """An unsolicited claim may be a delayed message from a process that has exited."""
-    ring = Twins()
+    ring = DuplicatesRing()
     node = ring.nodes["n3"]
     for _ in range(5):
         ring.flying.append(("n1", "n3", claim(ring, rank=0)))
@@ -270,7 +272,7 @@ def test_node_yields_only_to_a_claim_that_responds_to_it():
 
 
 def test_claim_relayed_by_a_removed_node_is_ignored():
-    ring = Twins(4)
+    ring = DuplicatesRing(4)
     ring.nodes["n1"].cluster.change("w/n4", DesiredStatus(2, REMOVED, 1, 0))
     ring.run(60)
     asks = claim(ring, rank=0, answers=ring.nodes["n3"].duplicates._ident)
@@ -284,7 +286,7 @@ def test_claim_relayed_by_a_removed_node_is_ignored():
 
 @pytest.mark.parametrize(("number", "incarnation"), [(1 << 47, 2), (2, 1 << 47)])
 def test_claim_with_an_implausible_counter_is_rejected(number, incarnation):
-    ring = Twins()
+    ring = DuplicatesRing()
     yielded = m.Claim("n3", d.YIELDED, 5, 0, number, incarnation, "10.0.0.1", 6090, 7090)
     ring.flying.append(("n1", "n3", yielded))
     ring.run(50)
@@ -294,7 +296,7 @@ def test_claim_with_an_implausible_counter_is_rejected(number, incarnation):
 
 
 def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.copy_alone()
     ring.settle()
     assert ring.nodes["copy"].duplicates.has_yielded
@@ -308,7 +310,7 @@ def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
 
 
 def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.clone("n3", "copy")
     copy = ring.start("copy")
     ring.run(500)
@@ -321,15 +323,15 @@ def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
 
 
 def test_claim_traffic_between_duplicates_is_bounded():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.clone("n3", "copy")
     ring.start("copy")
     ring.run(100)
     ring.sent.clear()
     rounds = 50
     ring.run(rounds * ring.config.gossip_ms * d.REMIND_ROUNDS)
-    said = [entry for entry in ring.sent if isinstance(entry[2], m.Claim)]
-    assert rounds < len(said) < 20 * rounds
+    claims = [entry for entry in ring.sent if isinstance(entry[2], m.Claim)]
+    assert rounds < len(claims) < 20 * rounds
 
 
 @pytest.mark.parametrize(
@@ -343,7 +345,7 @@ def test_claim_traffic_between_duplicates_is_bounded():
     ],
 )
 def test_malformed_claim_is_counted_and_dropped(wrong):
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.flying.append(("n2", "n1", wrong))
     ring.run(3)
     assert ring.nodes["n1"].stats["malformed"] == 1
@@ -351,7 +353,7 @@ def test_malformed_claim_is_counted_and_dropped(wrong):
 
 
 def test_remembered_claims_are_bounded():
-    ring = Twins()
+    ring = DuplicatesRing()
     for number in range(d.NAMES_MAX + 20):
         for port in range(7100, 7100 + d.ADDRESSES_MAX + 3):
             message = m.Claim(f"x{number}", 1, 2, 0, 3, 4, "10.0.0.1", port - 1000, port)
@@ -364,7 +366,7 @@ def test_remembered_claims_are_bounded():
 
 
 def test_known_node_starting_with_an_empty_disk_is_reported():
-    ring = Twins()
+    ring = DuplicatesRing()
     ring.put("n1", "v")
     ring.kill("n3")
     ring.wipe("n3")

@@ -10,7 +10,7 @@ from tests.support.manual_ring import ManualRing
 QUIET = frozenset((m.Roots, m.Keys))
 
 
-def rot(hand: ManualRing, name: str, key: str, space: int = OBJECTS) -> bytes:
+def corrupt(hand: ManualRing, name: str, key: str, space: int = OBJECTS) -> bytes:
     """Flip a bit of a stored record. Return the original record."""
     store, storage_key = hand.stores[name], hand.storage_key(key)
     good = store.get(space, storage_key)
@@ -29,7 +29,7 @@ def filled(count: int = 40, **config) -> tuple[ManualRing, list[str]]:
 
 def test_scrub_finds_and_repairs_unread_corrupt_rows():
     hand, keys = filled(scrub_ms=400)
-    good = {key: rot(hand, "n2", key) for key in keys[:3]}
+    good = {key: corrupt(hand, "n2", key) for key in keys[:3]}
     hand.run(900)
     hand.settle()
     stats = hand.nodes["n2"].stats
@@ -54,7 +54,7 @@ def test_scrub_pass_takes_the_configured_time():
 def test_scrub_can_be_hurried_and_paused():
     hand, keys = filled()
     scrub = hand.nodes["n3"].scrub
-    rot(hand, "n3", keys[7])
+    corrupt(hand, "n3", keys[7])
     hand.run(500)
     assert scrub.stats["rot_scrubbed"] == 0, "a pass takes a week"
     scrub.hurry()
@@ -91,7 +91,7 @@ def test_scrub_finds_corrupt_hints():
     hand.run(400)
     hand.put(owners[0], "v")
     assert hand.hints(spare) == 1
-    rot(hand, spare, "k", HINTS)
+    corrupt(hand, spare, "k", HINTS)
     hand.run(400)
     assert hand.nodes[spare].stats["hints_corrupt"] == 1
     hand.start(owners[2])
@@ -104,7 +104,7 @@ def test_key_corrupt_on_all_replicas_fails_reads_until_rewritten():
     hand, keys = filled(5)
     key = keys[0]
     for name in hand.owners(key):
-        rot(hand, name, key)
+        corrupt(hand, name, key)
         hand.nodes[name].scrub.read_all()
     hand.settle(1_500)
     assert all(node.ready for node in hand.nodes.values())

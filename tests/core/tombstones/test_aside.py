@@ -27,14 +27,14 @@ from dynamo.core.values.records import HintRow, encode_record
 from dynamo.net.addresses import Address
 from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
 from tests.support.manual_ring import ManualRing
-from tests.support.removed_node import NEW, Parted, away
-from tests.support.tombstones import delete, ring_in_hand
+from tests.support.removed_node import NEW, RemovalRing, ring_with_removed
+from tests.support.tombstones import collecting_ring, delete
 
 Out = pytest.CaptureFixture[str]
 PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
-class Desk:
+class HandTransport:
     """An `Admin` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
     def __init__(self, hand: ManualRing) -> None:
@@ -49,14 +49,14 @@ class Desk:
         return hand._ask(name, kind(hand._req, 1_000, *rest), 3)
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, m.Message]:
-        found = {name: self._ask(address, m.Ring, 0) for name, address in nodes.items()}
-        return {name: answer for name, answer in found.items() if answer}
+        replies = {name: self._ask(address, m.Ring, 0) for name, address in nodes.items()}
+        return {name: answer for name, answer in replies.items() if answer}
 
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float
     ) -> dict[str, dict[str, Any]]:
-        found = {name: self._ask(address, m.Status, what) for name, address in nodes.items()}
-        return {name: json.loads(answer.body) for name, answer in found.items() if answer}
+        replies = {name: self._ask(address, m.Status, what) for name, address in nodes.items()}
+        return {name: json.loads(answer.body) for name, answer in replies.items() if answer}
 
     def change(
         self, address: Address, verb: str, body: Mapping[str, Any], timeout: float
@@ -65,18 +65,18 @@ class Desk:
         return (bool(answer.done), json.loads(answer.body)) if answer else None
 
 
-class Named(Parted):
+class Named(RemovalRing):
     def member(self, name: str) -> ring.Member:
         return ring.Member(name, "127.0.0.1", 7000 + int(name[1:]), 8000 + int(name[1:]))
 
 
-def sat_at(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
+def use_transport(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: desk)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
 
 
-def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
+def run_cli(capsys: Out, *argv: str, code: int = exits.OK) -> str:
     capsys.readouterr()
     assert main(list(argv)) == code
     out, err = capsys.readouterr()
@@ -96,7 +96,7 @@ def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
         hand.end(key)
     hand.collect()
     hand.reunite()
-    sat_at(monkeypatch, Desk(hand))
+    use_transport(monkeypatch, HandTransport(hand))
     return hand
 
 
@@ -108,11 +108,11 @@ def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
 ) -> None:
     for name in ("n4", "n5"):
         what = f"{name} has set aside 2 keys that may have been deleted"
-        assert what in said(capsys, "status")
-        assert what in said(capsys, "health", code=exits.UNHEALTHY)
-        found = said(capsys, "doctor", code=exits.UNHEALTHY)
-        assert what in found
-        assert f"dynamo aside --node {name} --offer" in found
+        assert what in run_cli(capsys, "status")
+        assert what in run_cli(capsys, "health", code=exits.UNHEALTHY)
+        output = run_cli(capsys, "doctor", code=exits.UNHEALTHY)
+        assert what in output
+        assert f"dynamo aside --node {name} --offer" in output
 
 
 def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
@@ -128,32 +128,32 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     hand: Named, capsys: Out
 ) -> None:
-    assert "n4: 2 keys queued for handoff to the ring." in said(capsys, "aside", "--offer")
+    assert "n4: 2 keys queued for handoff to the ring." in run_cli(capsys, "aside", "--offer")
     hand.run(6_000)
     assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
-    assert "set aside" not in said(capsys, "status")
-    said(capsys, "aside", code=exits.ABSENT)
+    assert "set aside" not in run_cli(capsys, "status")
+    run_cli(capsys, "aside", code=exits.ABSENT)
 
 
 def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
-    assert "n5: 2 keys purged." in said(capsys, "aside", "--forget", "--node", "n5")
-    assert "n4 has set aside 2 keys" in said(capsys, "status")
-    assert "n4: 2 keys purged" in said(capsys, "aside", "--forget")
+    assert "n5: 2 keys purged." in run_cli(capsys, "aside", "--forget", "--node", "n5")
+    assert "n4 has set aside 2 keys" in run_cli(capsys, "status")
+    assert "n4: 2 keys purged" in run_cli(capsys, "aside", "--forget")
     for name in ("n4", "n5"):
         hand.kill(name)
         hand.start(name)
     hand.run(6_000)
-    assert "set aside" not in said(capsys, "status")
+    assert "set aside" not in run_cli(capsys, "status")
     assert [hand.read("n1", key) for key in ("a", "b")] == [[], []]
-    said(capsys, "aside", "--offer", code=exits.ABSENT)
-    said(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
+    run_cli(capsys, "aside", "--offer", code=exits.ABSENT)
+    run_cli(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
 
 
 def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     for name in hand.rest:
         hand.nodes[name].deletions._holders.clear()
-    found = said(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
-    assert found.count('"siblings":[7]') == 2
+    output = run_cli(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
+    assert output.count('"siblings":[7]') == 2
 
 
 def test_duplicate_process_can_only_export_its_keys(
@@ -168,11 +168,11 @@ def test_duplicate_process_can_only_export_its_keys(
             return {name: {"rows": [row], "next": ""} for name in nodes}
 
     twins = Twins()
-    sat_at(monkeypatch, twins)
+    use_transport(monkeypatch, twins)
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
     run_twice(twins, 1)
-    assert '"key":"k","siblings":[7]' in said(capsys, "aside", "--url", f"dynamo://{DUPLICATE}")
-    assert "can only export" in said(capsys, "aside", "--forget", code=exits.ABSENT)
+    assert '"key":"k","siblings":[7]' in run_cli(capsys, "aside", "--url", f"dynamo://{DUPLICATE}")
+    assert "can only export" in run_cli(capsys, "aside", "--forget", code=exits.ABSENT)
     assert not twins.done
 
 
@@ -180,7 +180,7 @@ def test_duplicate_process_can_only_export_its_keys(
 
 
 def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
-    hand = ring_in_hand(partitions=1)
+    hand = collecting_ring(partitions=1)
     first, second, _ = hand.owners()
     for key in ("stays", "goes"):
         hand.put(first, "v", key=key)
@@ -202,7 +202,7 @@ def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
 
 
 def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
-    hand = ring_in_hand(1, partitions=1)
+    hand = collecting_ring(1, partitions=1)
     hand.put("n1", "v", key="stays")
     hand.put("n1", "v")
     delete(hand)
@@ -219,7 +219,7 @@ def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
 
 
 def test_hint_set_aside_by_an_older_release_is_listed() -> None:
-    hand = ring_in_hand()
+    hand = collecting_ring()
     store = hand.stores["n1"]
     hand.put(hand.owners()[0], "v")
     obj = hand.record(hand.owners()[0])[8:]
@@ -242,23 +242,23 @@ def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
 ) -> None:
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.PAGE_ROWS", 5)
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 7)
-    hand = away(("n5",), 1, partitions=1)
+    hand = ring_with_removed(("n5",), 1, partitions=1)
     for name in hand.rest:
         hand.nodes[name].deletions.forget(0)
     hand.reunite()
     quarantined = hand.nodes["n5"].quarantined_keys
     assert "error" in quarantined.page("no hex")
-    found, after = [], ""
+    rows, after = [], ""
     while True:
         page = quarantined.page(after)
         assert len(page["rows"]) <= 5
-        found += page["rows"]
+        rows += page["rows"]
         if not (after := page["next"]):
             break
-    assert len(found) == quarantined.count >= len(NEW)
+    assert len(rows) == quarantined.count >= len(NEW)
     asked = 1
     while quarantined.change({"do": "offer"})["more"]:
         asked += 1
-    assert asked == -(-len(found) // 7)
+    assert asked == -(-len(rows) // 7)
     hand.run(8_000)
     assert all(hand.read("n1", key) == ["new"] for key in NEW)

@@ -13,12 +13,12 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, PURGED
 from dynamo.core.tombstones.deletions import KEYS
-from tests.support.removed_node import NEW, OLD, Parted, away
+from tests.support.removed_node import NEW, OLD, RemovalRing, ring_with_removed
 
 pytestmark = pytest.mark.thorough
 
 
-def check_handed_over(hand: Parted) -> None:
+def check_handed_over(hand: RemovalRing) -> None:
     via = hand.rest[-1]
     assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
     assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], (
@@ -31,7 +31,7 @@ def check_handed_over(hand: Parted) -> None:
 
 @pytest.mark.parametrize(("cut", "w"), [(("n5",), 1), (("n4", "n5"), 0)])
 def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], w: int):
-    hand = away(cut, w)
+    hand = ring_with_removed(cut, w)
     hand.reunite()
     check_handed_over(hand)
     for name in cut:
@@ -40,7 +40,7 @@ def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], 
 
 
 def test_losing_the_deletion_log_does_not_resurrect_keys():
-    hand = away(("n5",), 1)
+    hand = ring_with_removed(("n5",), 1)
     for name in hand.rest:
         hand.stores[name].damage(PURGED, b"", None)
         hand.stores[name].compact()
@@ -53,7 +53,7 @@ def test_losing_the_deletion_log_does_not_resurrect_keys():
 
 
 def test_writes_are_recovered_after_both_sides_restart():
-    hand = away(("n5",), 1)
+    hand = ring_with_removed(("n5",), 1)
     for name in ("n5", "n1", "n3"):
         hand.kill(name)
         hand.start(name)
@@ -63,7 +63,7 @@ def test_writes_are_recovered_after_both_sides_restart():
 
 
 def test_recovery_survives_restarts_of_the_returning_node():
-    hand = away(("n5",), 1, exchange_rows=2)
+    hand = ring_with_removed(("n5",), 1, exchange_rows=2)
     hand.heal()
     while not hand.nodes["n5"].marks.missed:
         hand.run(1)
@@ -76,7 +76,7 @@ def test_recovery_survives_restarts_of_the_returning_node():
 
 
 def test_recovery_tolerates_lost_and_duplicated_responses():
-    hand = away(("n5",), 1, exchange_rows=4)
+    hand = ring_with_removed(("n5",), 1, exchange_rows=4)
     rng = random.Random(1)
     hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
     for _ in range(9_000):
@@ -87,7 +87,7 @@ def test_recovery_tolerates_lost_and_duplicated_responses():
 
 
 def test_key_rewritten_after_its_delete_is_recovered():
-    hand = Parted("n5")
+    hand = RemovalRing("n5")
     key = hand.key_of("n5")
     hand.write(key, "first")
     hand.end(key)
@@ -104,7 +104,7 @@ def test_key_rewritten_after_its_delete_is_recovered():
 
 
 def test_delete_with_a_context_from_the_isolated_node_is_preserved():
-    hand = Parted("n5")
+    hand = RemovalRing("n5")
     hand.part()
     hand.write("k", "v", via="n5", w=1)
     seen = hand.get("n5", "k", r=1)
@@ -118,7 +118,7 @@ def test_delete_with_a_context_from_the_isolated_node_is_preserved():
 
 @pytest.mark.parametrize("purged", [True, False])
 def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(purged: bool):
-    hand = Parted("n5")
+    hand = RemovalRing("n5")
     hand.part()
     hand.write("k", "v", via="n5", w=1)
     hand.write("k", "v")
@@ -134,7 +134,7 @@ def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(purged: bool):
 
 
 def test_tombstone_collected_during_handover_still_deletes_its_key():
-    hand = Parted("n5", partitions=1, exchange_rows=1)
+    hand = RemovalRing("n5", partitions=1, exchange_rows=1)
     for key in OLD[:6]:
         hand.write(key, "old")
     hand.part()
@@ -155,7 +155,7 @@ def test_tombstone_collected_during_handover_still_deletes_its_key():
 
 
 def test_page_is_rechecked_after_another_collection(monkeypatch):
-    hand = Parted("n5", partitions=1, exchange_rows=1)
+    hand = RemovalRing("n5", partitions=1, exchange_rows=1)
     hand.part()
     for key in NEW[:6]:
         hand.write(key, "new", via="n5", w=1)
@@ -180,7 +180,7 @@ def test_page_is_rechecked_after_another_collection(monkeypatch):
 
 def test_restored_disk_of_a_removed_node_does_not_resurrect_keys():
     """The deletion log does not cover tombstones collected before the removal."""
-    hand = Parted("n5", partitions=1)
+    hand = RemovalRing("n5", partitions=1)
     hand.write("k", "v")
     hand.run(50)
     snapshot = hand.stores["n5"].snapshot()
@@ -199,7 +199,7 @@ def test_restored_disk_of_a_removed_node_does_not_resurrect_keys():
 
 
 def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
-    hand = away(("n5",), 1, partitions=1)
+    hand = ring_with_removed(("n5",), 1, partitions=1)
     for name in hand.rest:
         for partition in range(hand.config.partitions):
             hand.nodes[name].deletions.forget(partition)
@@ -211,7 +211,7 @@ def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
 def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
     monkeypatch.setattr("dynamo.core.tombstones.deletions.KEYS_MAX", 0)
     monkeypatch.setattr("dynamo.core.tombstones.deletions.PARTITION_KEYS_MIN", len(OLD) - 1)
-    hand = away(("n5",), 1, partitions=1)
+    hand = ring_with_removed(("n5",), 1, partitions=1)
     for name in hand.rest:
         assert not list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))
     hand.reunite()
@@ -220,7 +220,7 @@ def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
 
 
 def test_no_deletion_log_is_kept_for_nodes_removed_with_discard():
-    hand = Parted("n5")
+    hand = RemovalRing("n5")
     for key in OLD:
         hand.write(key, "old")
     hand.part()
@@ -236,7 +236,7 @@ def test_no_deletion_log_is_kept_for_nodes_removed_with_discard():
 def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypatch):
     """Beyond a limit its clock is dropped, so a returning write is set aside."""
     monkeypatch.setattr("dynamo.core.tombstones.deletions.ACTORS_MAX", 2)
-    hand = Parted("n5", partitions=1)
+    hand = RemovalRing("n5", partitions=1)
     hand.part()
     hand.write("k", "new", via="n5", w=1)
     hand.remove()
@@ -257,7 +257,7 @@ def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypa
 class Model:
     """Tracks which values clients wrote, overwrote and deleted."""
 
-    def __init__(self, hand: Parted, rng: random.Random) -> None:
+    def __init__(self, hand: RemovalRing, rng: random.Random) -> None:
         self.hand = hand
         self.rng = rng
         self.acked: dict[str, str] = {}  # value -> key
@@ -304,7 +304,7 @@ class Model:
 def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
-    hand = Parted(*cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000)))
+    hand = RemovalRing(*cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000)))
     model = Model(hand, rng)
     for _ in range(10):
         model.act(rng.choice(hand.names))

@@ -14,7 +14,7 @@ from dynamo.core.base.spaces import ASIDE, EXPIRY, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import delete, ring_in_hand, rows
+from tests.support.tombstones import collecting_ring, delete, rows
 
 QUIET_MS = 310  # with the deadlines below
 
@@ -33,17 +33,17 @@ def outsider(hand: ManualRing) -> str:
 
 
 def kept_by(hand: ManualRing) -> dict[str, str]:
-    found: dict[str, str] = {}
+    blockers: dict[str, str] = {}
     for node in hand.nodes.values():
-        found.update(node.tombstone_gc.view()["kept_by"])
-    return found
+        blockers.update(node.tombstone_gc.view()["kept_by"])
+    return blockers
 
 
 # --- collection -----------------------------------------------------------------------------------
 
 
 def test_deleted_key_is_collected_and_can_be_written_again():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     hand.put(hand.owners()[0], "v")
     delete(hand)
     hand.run(2 * QUIET_MS)
@@ -58,7 +58,7 @@ def test_deleted_key_is_collected_and_can_be_written_again():
 
 def test_old_context_does_not_overwrite_a_key_recreated_after_collection():
     """riak_kv#679: counters restarted, so an old context deleted the new value."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, second, third = hand.owners()
     for value in ("v1", "v2", "v3"):
         hand.put(first, value)
@@ -75,7 +75,7 @@ def test_old_context_does_not_overwrite_a_key_recreated_after_collection():
 
 
 def test_old_contexts_after_collection_do_not_retire_actors():
-    hand = ring_in_hand(partitions=1)
+    hand = collecting_ring(partitions=1)
     hand.put("n1", "stays", key="other")
     for _ in range(3):
         hand.put(hand.owners()[0], f"v{hand.now}")
@@ -89,7 +89,7 @@ def test_old_contexts_after_collection_do_not_retire_actors():
 
 
 def test_expired_value_is_hidden_and_then_collected():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     hand.put(hand.owners()[0], "v", ttl_ms=500)
     hand.run(300)
     assert hand.read(hand.owners()[1]) == ["v"]
@@ -100,7 +100,7 @@ def test_expired_value_is_hidden_and_then_collected():
 
 
 def test_tombstone_with_a_live_sibling_is_not_collected():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     hand.put(hand.owners()[0], "v")
     hand.put(hand.owners()[1], "beside", mode=m.BLIND)
     hand.delete(hand.owners()[2], "end", mode=m.BLIND)
@@ -113,7 +113,7 @@ def test_tombstone_with_a_live_sibling_is_not_collected():
 
 def test_unreachable_replica_blocks_collection_and_is_reported():
     """With a fixed grace period, the returning replica would resurrect the value."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, away, _ = hand.owners()
     hand.put(first, "v")
     hand.isolate(away)
@@ -128,7 +128,7 @@ def test_unreachable_replica_blocks_collection_and_is_reported():
 
 def test_unreachable_non_replica_also_blocks_collection():
     """scylladb#23712: a hint outlived the tombstone, and was replayed."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, away, _ = hand.owners()
     hand.isolate(away)
     hand.run(700)
@@ -148,7 +148,7 @@ def test_unreachable_non_replica_also_blocks_collection():
 
 
 def test_pending_hint_blocks_collection():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, away, _ = hand.owners()
     hand.put(first, "v")
     hand.isolate(away)
@@ -168,7 +168,7 @@ def test_pending_hint_blocks_collection():
 def test_late_tombstone_does_not_delete_a_recreated_key():
     """riak_kv#1094, the "doomstone": the replicas collected a tombstone, the key was recreated with
     its counter at one, and a fallback then delivered its copy of the tombstone."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, away, _ = hand.owners()
     hand.put(first, "v")
     hand.isolate(away)
@@ -191,7 +191,7 @@ def test_late_tombstone_does_not_delete_a_recreated_key():
 
 
 def test_collection_completes_after_a_replica_is_wiped():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, _, third = hand.owners()
     hand.put(first, "v")
     delete(hand)
@@ -205,7 +205,7 @@ def test_collection_completes_after_a_replica_is_wiped():
 
 def test_tombstone_written_during_a_collection_round_is_kept():
     """Regression: the replica that ran the round purged it along with the old one."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, *others = hand.owners()
     hand.put(first, "v")
     delete(hand)
@@ -220,7 +220,7 @@ def test_tombstone_written_during_a_collection_round_is_kept():
 
 
 def test_replica_that_misses_the_purge_is_collected_in_a_later_round():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, _, third = hand.owners()
     hand.put(first, "v")
     delete(hand)
@@ -236,14 +236,14 @@ def test_replica_that_misses_the_purge_is_collected_in_a_later_round():
 # --- restored disks -------------------------------------------------------------------------------
 
 
-def old_copy(store: MemoryStore, snapshot, told: bool) -> None:
+def old_copy(store: MemoryStore, snapshot, unclean: bool) -> None:
     store.restore(snapshot)
-    store.unclean = told
+    store.unclean = unclean
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
-    hand = ring_in_hand()
+@pytest.mark.parametrize("unclean", [True, False])
+def test_restored_disk_does_not_resurrect_a_collected_key(unclean: bool):
+    hand = collecting_ring()
     first, second, _ = hand.owners()
     hand.put(first, "ends", key="old")  # so that every store has taken part in a collection
     delete(hand, "old")
@@ -255,7 +255,7 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     assert is_collected(hand)
     hand.put(first, "kept", key="k2")
     hand.kill(second)
-    old_copy(hand.stores[second], snapshot, told)
+    old_copy(hand.stores[second], snapshot, unclean)
     hand.start(second)
     hand.run(100)
     hand.settle()
@@ -269,7 +269,7 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
 @pytest.mark.parametrize("restarts", [0, 1])
 def test_rows_revived_by_storage_repair_stay_deleted(restarts: int):
     """The disk has all collection marks, but also rows that predate them."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, second, _ = hand.owners()
     hand.put(first, "v")
     hand.run(50)
@@ -296,14 +296,14 @@ def test_rows_revived_by_storage_repair_stay_deleted(restarts: int):
 
 
 def test_backup_older_than_all_collections_does_not_sync_before_learning_of_them():
-    hand = ring_in_hand()
+    hand = collecting_ring()
     first, second, _ = hand.owners()
     hand.put(first, "v")
     snapshot = hand.stores[second].snapshot()
     delete(hand)
     assert is_collected(hand)
     hand.kill(second)
-    old_copy(hand.stores[second], snapshot, told=True)
+    old_copy(hand.stores[second], snapshot, unclean=True)
     hand.start(second)
     hand.hold = lambda src, dst, msg: dst == second and isinstance(msg, (m.Buckets, m.Items))
     hand.run(250)

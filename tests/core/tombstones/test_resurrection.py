@@ -7,13 +7,13 @@ import pytest
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED, DesiredStatus
 from dynamo.core.cluster.ring import DONE
-from tests.support.tombstones import delete, ring_in_hand, rows
+from tests.support.tombstones import collecting_ring, delete, rows
 
 
 @pytest.mark.parametrize("joined_late", [False, True])
 def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_late):
     """Y5 regression: its initial mark passed for a collection, so its old rows were accepted."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     a, b, c = hand.owners()
     d = next(name for name in hand.names if name not in hand.owners())
     if joined_late:
@@ -41,7 +41,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
 
 def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
     """Y5 regression: a mark that it had only heard of passed for its own collection."""
-    hand = ring_in_hand()
+    hand = collecting_ring()
     a, b, c = hand.owners()
     for name in hand.names:
         if name != c:  # only c is still in its first boot on an empty disk

@@ -10,7 +10,7 @@ from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
 from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import delete, ring_in_hand
+from tests.support.tombstones import collecting_ring, delete
 
 
 def purge(hand: ManualRing, *keys: str) -> None:
@@ -41,7 +41,7 @@ def overflow(hand: ManualRing, monkeypatch) -> None:
 
 @pytest.mark.parametrize("has_context", [True, False])
 def test_one_coordinator_resumes_its_actor(has_context):
-    hand = ring_in_hand(3)
+    hand = collecting_ring(3)
     context = b""
     for number in range(1, 4):
         context = write(hand, "n1", context if has_context else b"")
@@ -53,7 +53,7 @@ def test_one_coordinator_resumes_its_actor(has_context):
 @pytest.mark.parametrize("records", [retired_actors.PURGED_MAX, 0])
 def test_alternating_coordinators_keep_one_actor_each(records, monkeypatch):
     monkeypatch.setattr(retired_actors, "PURGED_MAX", records)
-    hand = ring_in_hand(3, partitions=1)
+    hand = collecting_ring(3, partitions=1)
     context = b""
     for via in ("n1", "n2") * 3:
         context = write(hand, via, context)
@@ -64,7 +64,7 @@ def test_alternating_coordinators_keep_one_actor_each(records, monkeypatch):
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_an_actor_resumes_after_its_final_counter_and_not_after_a_stale_one(restarts):
-    hand = ring_in_hand(3)
+    hand = collecting_ring(3)
     stale = write(hand, "n1")
     latest = write(hand, "n1", write(hand, "n1", stale))
     purge(hand)
@@ -80,7 +80,7 @@ def test_an_actor_resumes_after_its_final_counter_and_not_after_a_stale_one(rest
 
 
 def test_a_tombstone_that_missed_the_purge_is_superseded_by_the_resumed_actor():
-    hand = ring_in_hand(3, exchange_ms=100_000)
+    hand = collecting_ring(3, exchange_ms=100_000)
     first, _, last = hand.owners()
     hand.put(first, "old")
     delete(hand)
@@ -94,7 +94,7 @@ def test_a_tombstone_that_missed_the_purge_is_superseded_by_the_resumed_actor():
 
 
 def test_a_forgotten_actor_is_removed_from_the_context(monkeypatch):
-    hand = ring_in_hand(3)
+    hand = collecting_ring(3)
     overflow(hand, monkeypatch)
     context = b""
     for _ in range(3):
@@ -106,7 +106,7 @@ def test_a_forgotten_actor_is_removed_from_the_context(monkeypatch):
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_lost_row_is_not_mistaken_for_a_purged_one(is_silent, monkeypatch):
-    hand = ring_in_hand(3, exchange_ms=100_000)
+    hand = collecting_ring(3, exchange_ms=100_000)
     overflow(hand, monkeypatch)
     context = hand.put("n1", "old").context
     hand.forget_row("n1")
@@ -118,7 +118,7 @@ def test_a_lost_row_is_not_mistaken_for_a_purged_one(is_silent, monkeypatch):
 
 
 def test_a_context_stays_short_although_every_write_has_a_new_actor():
-    hand = ring_in_hand(3, partitions=1)
+    hand = collecting_ring(3, partitions=1)
     context, lengths = b"", []
     for _ in range(PURGED_ACTORS_MAX + 3):
         hand.nodes["n1"].replica.identity.new_incarnation()  # as after a crash
@@ -129,7 +129,7 @@ def test_a_context_stays_short_although_every_write_has_a_new_actor():
 
 
 def test_a_context_that_grew_under_an_earlier_release_shrinks(monkeypatch):
-    hand = ring_in_hand(3)
+    hand = collecting_ring(3)
 
     def forget_counters() -> None:
         """Store the records as 0.4.0 does, and restart."""
