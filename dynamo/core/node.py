@@ -51,7 +51,7 @@ from dynamo.core.admin.inspection import Inspection, StatusCallbacks
 from dynamo.core.admin.repair import RepairControl
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
-from dynamo.core.antientropy.gaps import LostRows
+from dynamo.core.antientropy.lost_rows import LostRows
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.background_requests import REQUEST_ID_BITS

@@ -7,9 +7,9 @@ A ring is identified by its secret file, which contains a random id and a unique
     same id (the secret was rotated)                                the original ring
     anything else                                                   a separate ring
 
-A separate ring gets new member addresses (see `ownring`). If it has no secret yet, one is derived
-from the old secret and the member list. Nodes restored on different machines thus get the same
-secret, and the old one cannot be recovered from it.
+A separate ring gets new member addresses (see `ring_clone`). If it has no secret yet, one is
+derived from the old secret and the member list. Nodes restored on different machines thus get the
+same secret, and the old one cannot be recovered from it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.base.spaces import META, RING
-from dynamo.core.cluster import ownring
+from dynamo.core.cluster import ring_clone
 from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import ConfigError, NodeSection, Settings, parse_address
@@ -166,7 +166,7 @@ def shape_of(settings: Settings) -> Shape:
 
 def weights(data: Path) -> dict[str, int]:
     """The member weights recorded in one node's data."""
-    return ownring.weights(look(data, RING)[1])
+    return ring_clone.weights(look(data, RING)[1])
 
 
 def check(data: Path, me: str, shape: Shape) -> None:
@@ -180,12 +180,12 @@ def rehome(data: Path, me: str, shape: Shape, relabel: Callable[[str], str]) -> 
     `relabel` maps the old ring's label (see `Settings`) to the new one.
     """
     cluster, rows = look(data, RING)
-    forgotten = dict.fromkeys(ownring.DROPPED_META)
+    forgotten = dict.fromkeys(ring_clone.DROPPED_META)
     hand_over(data, relabel(cluster), me, {RING: _changes(rows, me, shape), META: forgotten})
 
 
 def _changes(rows: dict[bytes, bytes], me: str, shape: Shape) -> dict[bytes, bytes | None]:
     try:
-        return ownring.detach(rows, me, *shape)
-    except ownring.CloneMismatch as error:
+        return ring_clone.detach(rows, me, *shape)
+    except ring_clone.CloneMismatch as error:
         raise Unfit(f"cannot restore into a separate ring: {error}{ELSE}") from None

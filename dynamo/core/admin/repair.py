@@ -8,7 +8,7 @@ keys with no intact replica. CHANGE "repair" accepts:
   are waiting for them.
 - {"do": "compare", "arcs": [ARC, ...]}: syncs these partitions, or all if "arcs" is omitted.
 - {"do": "read"}: scrubs every row at full speed.
-- {"do": "accept"}: acknowledges permanent data loss (see `gaps`).
+- {"do": "accept"}: acknowledges permanent data loss (see `lost_rows`).
 
 Except for "accept", changes last until the node restarts, so a forgotten pause cannot let replicas
 diverge indefinitely. A pause does not affect partitions awaiting their initial sync (see
@@ -20,7 +20,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
-from dynamo.core.antientropy.gaps import LostRows
+from dynamo.core.antientropy.lost_rows import LostRows
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key

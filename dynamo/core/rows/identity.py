@@ -17,7 +17,7 @@ may then be lower than peers have seen. The whole generation is therefore retire
     - peers remember a later boot of this node than its disk does;
     - an incoming clock or context has a higher counter for a local actor than the row does, and
       no purge can explain that;
-    - a record in the partition is corrupt, or rows are lost or have reappeared (see `gaps`).
+    - a record in the partition is corrupt, or rows are lost or have reappeared (see `lost_rows`).
 
 Sources: riak_kv#679, #1094, #1643 (actor reuse).
 """

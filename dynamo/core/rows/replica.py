@@ -55,7 +55,7 @@ class Replica:
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
-        self.handle_lost_rows: Callable[[], None] = lambda: None  # see `gaps`
+        self.handle_lost_rows: Callable[[], None] = lambda: None  # see `lost_rows`
         self._rebuild_expiry_index()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = MerkleTrees()  # filled by `tree_rebuild`

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from dynamo.core.antientropy.gaps import LostRows
+from dynamo.core.antientropy.lost_rows import LostRows
 from dynamo.core.antientropy.merkle_diff import MerkleDiff
 from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m

@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster import ownring
+from dynamo.core.cluster import ring_clone
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import (
     IN,
@@ -72,7 +72,7 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
     store: MemoryStore,
 ) -> None:
     before = dict(store.scan(RING))
-    changes = ownring.detach(before, "n1", NEW, PARTITIONS, 3)
+    changes = ring_clone.detach(before, "n1", NEW, PARTITIONS, 3)
     for key, value in changes.items():
         if value is None:
             store.delete(RING, key)
@@ -104,5 +104,7 @@ def test_clone_with_a_different_member_list_is_rejected(store: MemoryStore) -> N
     rows = dict(store.scan(RING))
     more = [*NEW, Member("n4", "10.0.9.9", 8004, 8104)]
     for members in (NEW[:2], more):
-        with pytest.raises(ownring.CloneMismatch, match="has the nodes n1, n2, n3, but this one"):
-            ownring.detach(rows, "n1", members, PARTITIONS, 3)
+        with pytest.raises(
+            ring_clone.CloneMismatch, match="has the nodes n1, n2, n3, but this one"
+        ):
+            ring_clone.detach(rows, "n1", members, PARTITIONS, 3)
