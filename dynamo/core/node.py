@@ -129,7 +129,7 @@ class Node:
         self,
         config: Config,
         me: Member,
-        founders: Sequence[Member],
+        initial_members: Sequence[Member],
         cluster: ClusterIdentity,
         store: Store,
         rng: random.Random,
@@ -138,7 +138,7 @@ class Node:
         keys: Mapping[str, AccessKeyRecord] | None = None,
         bootstrap: Sequence[str] = (),
     ) -> None:
-        """`founders` bootstrap a new ring; `seeds` are "host:port" peer addresses of one to join.
+        """`initial_members` bootstrap a new ring; `seeds` are "host:port" peer addresses of one to join.
 
         Both apply only if the store has no ring. `keys` are the ring's initial access keys by name;
         the caller enforces them through `access`. `bootstrap` names the nodes that create a ring if
@@ -158,7 +158,7 @@ class Node:
         self.configured: reports.Identity = {}  # status fields that the server supplies
         # Each component is built after those that it uses. Some constructors draw random numbers,
         # so the order also determines the history of a simulator seed.
-        self.cluster = context.add(ClusterState(context, me, founders, keys))
+        self.cluster = context.add(ClusterState(context, me, initial_members, keys))
         self.table = context.add(self.cluster.table)
         self.replica = context.add(Replica(context))
         self.replica.ids.load_ids(now_ms)

@@ -101,7 +101,7 @@ Handlers = dict[str, Callable[[Body], object]]
 class ChangeHandler:
     """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
-    def __init__(self, context: NodeContext, verbs: Handlers) -> None:
+    def __init__(self, context: NodeContext, handlers: Handlers) -> None:
         """`handlers` holds the handlers that other components provide."""
         self._config = context.config
         self._store = context.store
@@ -127,7 +127,7 @@ class ChangeHandler:
             "drain": self._drain,
             "key": self._key,
             "bucket": self._bucket,
-            **verbs,
+            **handlers,
         }
 
     def on_change(self, client: Any, message: m.Change, sent_at_ms: int) -> None:

@@ -65,9 +65,7 @@ class PartitionCopies:
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms)
         self.by_partition: dict[int, PartitionCopy] = {}
-        self.done: dict[
-            int, PartitionCopy
-        ] = {}  # partition -> completed transfer; cleared by `moves`
+        self.done: dict[int, PartitionCopy] = {}  # completed transfers; cleared by `moves`
         # request -> (peer, transfers, deadline)
         self._asked: dict[int, tuple[str, list[PartitionCopy], int]] = {}
         self._parked: dict[int, TreeWalk] = {}  # partition -> walk waiting for the rate limit

@@ -95,10 +95,10 @@ class ClusterState:
         self,
         context: NodeContext,
         me: Member,
-        founders: Sequence[Member],
+        initial_members: Sequence[Member],
         keys: Mapping[str, AccessKeyRecord] | None = None,
     ) -> None:
-        """`founders` are the initial members of a new ring, and empty for a joining node.
+        """`initial_members` are the initial members of a new ring, and empty for a joining node.
 
         They apply only if the store has no ring, and `keys` only if it has no access keys.
         """
@@ -107,7 +107,7 @@ class ClusterState:
         self.turn = context.turn
         self.events = context.events
         self.stats = context.stats
-        self._initial_members = founders
+        self._initial_members = initial_members
         self.me = me
         self.name = me.name
         self.records: dict[str, NodeRecord] = {}
@@ -156,7 +156,7 @@ class ClusterState:
         self.applicants: dict[str, int] = {}
         self._awaited = ""
         self._load()
-        self._initialize(founders, keys)
+        self._initialize(initial_members, keys)
 
     def _initialize(
         self, initial_members: Sequence[Member], keys: Mapping[str, AccessKeyRecord] | None
