@@ -591,7 +591,7 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
     world.forsake(second)
     world.run_until(world.now_ms + 1_000)
     assert world.census.status(first) == REMOVED
-    assert world.census.member_names(second)
+    assert world.census.inside(second)
     assert not world.census.forced(first)
     changes.clear_up()
     assert [name for name in (first, second) if world.census.forced(name)] == [first, second]

@@ -119,7 +119,7 @@ class Operator:
 
     def _send(self, now_ms: int) -> None:
         verb, body = self._todo[0]
-        awake = [name for name in self._world.running if self._world.census.member_names(name)]
+        awake = [name for name in self._world.running if self._world.census.inside(name)]
         self._req += 1
         message = m.Change(self._req, TIMEOUT_MS, verb, msgspec.json.encode(body))
         self._outgoing.append((awake[self._turn % len(awake)], [message]))
@@ -239,7 +239,7 @@ class Changes:
         desired = census.wishes.get(name)
         if desired is None or desired.flags & FORCED:
             return False
-        return (forsaken and census.member_names(name)) or (
+        return (forsaken and census.inside(name)) or (
             desired.status == REMOVED and self._is_needed(name)
         )
 

@@ -283,7 +283,7 @@ class Rows(Checker):
         world.mark("rows collected")
         world.acks.note_collected(storage_key, mine)
         for name, other in world.hosts.items():
-            if other.forsaken or not world.census.member_names(name):
+            if other.forsaken or not world.census.inside(name):
                 continue
             for obj in other.disk.held(storage_key):
                 left = dvv.newly_superseded(clock_of(obj), mine)

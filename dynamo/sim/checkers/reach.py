@@ -90,7 +90,7 @@ class Reach(Checker):
             return
         if op.at_most_once and len(near) < len(world.hosts):
             return  # an update waits only for the node that it was sent to (T4)
-        near = [name for name in near if world.census.member_names(name)]
+        near = [name for name in near if world.census.inside(name)]
         if op.pin and (op.pin not in near or op.pin in world.clones.fronts):
             return
         if self._had_time(op, len(world.hosts) - len(near)) and self._are_enough(op, near):

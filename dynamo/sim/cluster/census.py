@@ -146,7 +146,7 @@ class Census:
         partition_ids = range(self.table.partitions)
         return {name: None for partition in partition_ids for name in self.table.writers(partition)}
 
-    def member_names(self, name: str) -> bool:
+    def inside(self, name: str) -> bool:
         """Whether a node belongs to the ring. A non-member does while it owns any partition."""
         status = self.status(name)
         return status in (IN, LEAVING) or (status == OUT and name in self.owners)

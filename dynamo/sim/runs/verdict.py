@@ -154,7 +154,7 @@ def _drain(world: World) -> None:
 
 def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
     rng = random.Random(f"{world.seed}/readers")
-    inside = [name for name in world.running if world.census.member_names(name)]
+    inside = [name for name in world.running if world.census.inside(name)]
     readers = {name: Reader(name, world, rng) for name in inside}
     names = list(readers)
     asked: dict[str, list[bytes]] = {name: [] for name in names}
