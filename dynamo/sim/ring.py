@@ -300,7 +300,7 @@ class Stage:
         if not self._raging or not self._plan.kinds:
             return
         world, chosen = self.world, self._plan
-        found = schedule(
+        faults = schedule(
             self._rng,
             chosen.kinds,
             self.nodes,
@@ -309,7 +309,7 @@ class Stage:
             chosen.every_ms,
             chosen.longest_ms,
         )
-        self._nemesis.add([fault._replace(at_ms=world.now_ms + fault.at_ms) for fault in found])
+        self._nemesis.add([fault._replace(at_ms=world.now_ms + fault.at_ms) for fault in faults])
         world.at(world.now_ms + WINDOW_MS, self._draw_faults)
 
     def calm(self) -> None:

@@ -224,8 +224,8 @@ def test_row_may_be_quarantined(bench: Bench) -> None:
 
 def unbalanced(bench: Bench) -> list[str]:
     """Return all violations except hint counter mismatches, which direct disk writes cause."""
-    found = bench.world.oracle.violations
-    return [violation.text for violation in found if "created" not in violation.text]
+    violations = bench.world.oracle.violations
+    return [violation.text for violation in violations if "created" not in violation.text]
 
 
 def test_hint_may_be_deleted_once_its_target_has_the_data(bench: Bench) -> None:
@@ -389,7 +389,7 @@ class Asker:
         op.error = error or QuorumTimeout("too few")
         before = len(self.world.oracle.violations)
         self.reach.answered(self.client, op)
-        return [found.number for found in self.world.oracle.violations[before:]]
+        return [violation.number for violation in self.world.oracle.violations[before:]]
 
     def later(self, ms: int = 2_000) -> Asker:
         self.world.run_until(self.world.now_ms + ms)

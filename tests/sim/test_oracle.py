@@ -154,14 +154,14 @@ def test_write_with_unknown_outcome_may_be_lost_with_a_disk():
 
 
 def test_low_w_write_may_be_lost_only_with_a_disk():
-    for lost, found in ((False, ["I1"]), (True, [])):
+    for lost, expected in ((False, ["I1"]), (True, [])):
         tale = Tale()
         tale.begin("a1")
         tale.oracle.writes["a1"].frail = True
         tale.end("a1")
         if lost:
             tale.oracle.note_loss(tale.now_ms)
-        assert tale.rest() == found
+        assert tale.rest() == expected
 
 
 def test_disk_loss_before_a_low_w_write_does_not_excuse_losing_it():
@@ -355,23 +355,23 @@ def test_retry_duplicate_is_reported_if_no_message_was_lost():
 
 def test_retry_duplicate_is_allowed_only_after_a_host_was_cut_off():
     """Only then can a node have taken the first attempt without the other replicas knowing."""
-    for since_ms, found in ((0, []), (30, ["I4"])):
+    for since_ms, expected in ((0, []), (30, ["I4"])):
         tale = Tale(cuts=False)
         tale.put("b1", tale.put("a1"))
         tale.retried("a1")
         tale.oracle.unheard_ms = since_ms
         tale.read("a1", "b1")
-        assert tale.numbers() == found
+        assert tale.numbers() == expected
 
 
 def test_reissued_put_may_reappear_but_not_be_doubled_or_lost():
     """The put was reissued because a peer took its dot for a reused one."""
-    for cuts, uids, found in ((True, "ab", []), (True, "aa", ["I4"]), (False, "ab", ["I4"])):
+    for cuts, uids, expected in ((True, "ab", []), (True, "aa", ["I4"]), (False, "ab", ["I4"])):
         tale = Tale(cuts)
         tale.put("b", tale.put("a"))
         tale.oracle.writes["a"].anew = True
         tale.read(*uids)
-        assert tale.numbers() == found
+        assert tale.numbers() == expected
     tale = Tale()
     tale.put("a")
     tale.oracle.writes["a"].anew = True

@@ -86,7 +86,7 @@ def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
     "seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.thorough)], ids=["few", "many"]
 )
 def test_generated_faults_leave_one_ring(seeds: range) -> None:
-    assert {seed: found for seed in seeds if (found := run(seed))} == {}
+    assert {seed: violations for seed in seeds if (violations := run(seed))} == {}
 
 
 @pytest.mark.thorough
@@ -100,7 +100,7 @@ def test_generated_faults_leave_one_ring(seeds: range) -> None:
 )
 def test_an_injected_bootstrap_bug_is_caught(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Bootstrap, "_agreed", bug)
-    assert any(found.startswith("G8") for seed in range(60) for found in run(seed))
+    assert any(violation.startswith("G8") for seed in range(60) for violation in run(seed))
 
 
 def test_founders_with_different_settings_do_not_bootstrap() -> None:

@@ -100,8 +100,8 @@ def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
     """Run all selected seeds in parallel processes and return their outcomes."""
     jobs = [Job(seed, "short", digest=False) for seed in reversed(seeds_of(request.config))]
     with Farm(JOBS) as farm:
-        found = [each for each in farm.run(lambda: jobs.pop() if jobs else None) if each]
-    return {outcome.seed: outcome for outcome in found}
+        finished = [each for each in farm.run(lambda: jobs.pop() if jobs else None) if each]
+    return {outcome.seed: outcome for outcome in finished}
 
 
 @pytest.mark.timeout(900)
@@ -425,7 +425,7 @@ def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:
 
 def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
     with bugs.ENTRIES["nothing-superseded"].planted():
-        seed, report = next((x, found) for x in range(20) if (found := run(x)).violations)
+        seed, report = next((x, each) for x in range(20) if (each := run(x)).violations)
     story = report.story()
     assert f"seed {seed} (short):" in story
     assert "covers it" in story

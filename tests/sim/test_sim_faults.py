@@ -137,8 +137,8 @@ def test_each_fault_kind_is_injected_and_violates_no_invariant(kind: str) -> Non
 
 
 def test_schedule_contains_exactly_the_known_fault_kinds() -> None:
-    found = schedule(random.Random(3), KINDS, ["n1", "n2", "n3"], ["c0"], 60_000, 50, 500)
-    assert {fault.kind for fault in found} == set(KINDS)
+    faults = schedule(random.Random(3), KINDS, ["n1", "n2", "n3"], ["c0"], 60_000, 50, 500)
+    assert {fault.kind for fault in faults} == set(KINDS)
 
 
 def test_scenario_can_list_its_faults_explicitly() -> None:
@@ -227,15 +227,15 @@ def test_swizzle_isolates_hosts_in_one_order_and_restores_them_in_another() -> N
 @pytest.mark.parametrize("shape", ["fixed", "even", "tail"])
 def test_delays_follow_the_configured_distribution(shape: str) -> None:
     network = Network(random.Random(1), Weather(delay_ms=2, jitter_ms=10, shape=shape))
-    found = sorted(network.send(0, "a", "b", ("a", 0, 0, []))[0][0] for _ in range(2_000))
-    assert found[0] >= 2
+    delays = sorted(network.send(0, "a", "b", ("a", 0, 0, []))[0][0] for _ in range(2_000))
+    assert delays[0] >= 2
     if shape == "fixed":
-        assert found[0] == found[-1] == 12
+        assert delays[0] == delays[-1] == 12
     elif shape == "even":
-        assert found[-1] == 12
+        assert delays[-1] == 12
     else:
-        assert found[1_000] < 15
-        assert found[-1] > 300
+        assert delays[1_000] < 15
+        assert delays[-1] > 300
 
 
 def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
@@ -689,8 +689,8 @@ def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.Mon
     drawn = replace(
         with_broken(("n1", "dead")), seed=2, kinds=("kill",), every_ms=200, longest_ms=500
     )
-    found = [violation for violation in run(drawn).violations if violation.number == "I9"]
-    assert any("the core of" in violation.text for violation in found)
+    violations = [violation for violation in run(drawn).violations if violation.number == "I9"]
+    assert any("the core of" in violation.text for violation in violations)
 
 
 def test_permanent_failures_leave_every_partition_enough_replicas() -> None:

@@ -45,19 +45,19 @@ MISTAKE = "nothing-superseded"  # caught by the first seed that overwrites a val
 
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
 def test_regression_file_has_its_expected_outcome(file: Path) -> None:
-    found = regress.read(file.read_text("utf-8"), file.name)
-    outcome = performed(Job(found.draw.seed, draw=found.draw))
-    assert found.as_expected(outcome.numbers), f"{found.sentence}\n{outcome.story}"
+    regression = regress.read(file.read_text("utf-8"), file.name)
+    outcome = performed(Job(regression.draw.seed, draw=regression.draw))
+    assert regression.as_expected(outcome.numbers), f"{regression.sentence}\n{outcome.story}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
 def test_regression_file_still_fails_with_its_bug_injected(file: Path) -> None:
     """If this fails, the run has changed: shrink a new seed that catches the bug."""
-    found = regress.read(file.read_text("utf-8"), file.name)
-    if found.plant:
-        job = Job(found.draw.seed, draw=found.draw, plant=found.plant, story=False)
-        assert found.violated in performed(job).numbers
+    regression = regress.read(file.read_text("utf-8"), file.name)
+    if regression.plant:
+        job = Job(regression.draw.seed, draw=regression.draw, plant=regression.plant, story=False)
+        assert regression.violated in performed(job).numbers
 
 
 def performed(job: Job) -> Outcome:
@@ -139,8 +139,10 @@ def weigh(drawn: Draw) -> int:
 
 
 def a_large_draw() -> Draw:
-    found = (short(seed) for seed in range(100))
-    return next(d for d in found if d.nodes >= 5 and len(d.habits) >= 5 and len(faults_of(d)) > 9)
+    candidates = (short(seed) for seed in range(100))
+    return next(
+        d for d in candidates if d.nodes >= 5 and len(d.habits) >= 5 and len(faults_of(d)) > 9
+    )
 
 
 def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
@@ -230,16 +232,16 @@ def a_tally(seeds: int, *sometimes: str, demanding: bool = True, **changes: Any)
 
 
 def test_campaign_totals() -> None:
-    found = a_tally(180, "siblings seen", "never seen").plain()
-    assert found["seeds"] == 180
-    assert found["simulated_hours"] == 1.0
-    assert found["ops_checked"] == 18_000
-    assert found["events_per_s"] == 200_000
-    assert found["speed"] == found["speed_five_nodes"] == 80
-    assert found["faults"] == {"kill": 360}
-    assert (found["sometimes_hit"], found["sometimes_defined"]) == (1, 2)
-    assert found["missed"] == ["never seen"]
-    assert found["clean"]
+    summary = a_tally(180, "siblings seen", "never seen").plain()
+    assert summary["seeds"] == 180
+    assert summary["simulated_hours"] == 1.0
+    assert summary["ops_checked"] == 18_000
+    assert summary["events_per_s"] == 200_000
+    assert summary["speed"] == summary["speed_five_nodes"] == 80
+    assert summary["faults"] == {"kill": 360}
+    assert (summary["sometimes_hit"], summary["sometimes_defined"]) == (1, 2)
+    assert summary["missed"] == ["never seen"]
+    assert summary["clean"]
 
 
 def test_large_campaign_fails_if_it_reaches_too_few_rare_states() -> None:
@@ -289,8 +291,8 @@ def a_farm(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> Farm:
 
 def outcomes(farm: Farm, *jobs: Job) -> dict[int, Outcome]:
     left = list(jobs)
-    found = farm.run(lambda: left.pop(0) if left else None)
-    return {outcome.seed: outcome for outcome in found if outcome is not None}
+    finished = farm.run(lambda: left.pop(0) if left else None)
+    return {outcome.seed: outcome for outcome in finished if outcome is not None}
 
 
 def quick(seed: int, **how: Any) -> Job:
@@ -302,44 +304,44 @@ def quick(seed: int, **how: Any) -> Job:
 def test_seed_gives_the_same_run_in_workers_with_different_hash_seeds() -> None:
     with a_farm() as farm:
         assert len({worker.hash_seed for worker in farm.workers}) == 2
-        found = outcomes(farm, *(quick(seed, twice=seed < 2) for seed in range(4)))
-    assert [found[seed].failure for seed in range(4)] == [""] * 4
-    assert [found[seed].twice for seed in range(4)] == [True, True, False, False]
+        by_seed = outcomes(farm, *(quick(seed, twice=seed < 2) for seed in range(4)))
+    assert [by_seed[seed].failure for seed in range(4)] == [""] * 4
+    assert [by_seed[seed].twice for seed in range(4)] == [True, True, False, False]
 
 
 @pytest.mark.net
 def test_dependence_on_hash_order_is_detected() -> None:
     with a_farm(HASH_ORDER, jobs=1) as farm:
-        found = farm.one(quick(1, twice=True))
-    assert found.failure == DIFFERS
-    assert found.numbers == ["I16"]
-    assert "PYTHONHASHSEED=2" in found.story
-    assert "PYTHONHASHSEED=3" in found.story
+        outcome = farm.one(quick(1, twice=True))
+    assert outcome.failure == DIFFERS
+    assert outcome.numbers == ["I16"]
+    assert "PYTHONHASHSEED=2" in outcome.story
+    assert "PYTHONHASHSEED=3" in outcome.story
 
 
 @pytest.mark.net
 def test_hanging_seed_fails_and_the_others_continue() -> None:
     with a_farm(HANGS, limit_s=2.0) as farm:
-        found = outcomes(farm, *map(quick, range(6)))
-    assert [found[seed].failure for seed in range(6)] == ["", "", "", HUNG, "", ""]
-    assert "had not finished after 2 s" in found[3].story
-    assert found[3].draw.startswith("seed 3")
+        by_seed = outcomes(farm, *map(quick, range(6)))
+    assert [by_seed[seed].failure for seed in range(6)] == ["", "", "", HUNG, "", ""]
+    assert "had not finished after 2 s" in by_seed[3].story
+    assert by_seed[3].draw.startswith("seed 3")
 
 
 @pytest.mark.net
 def test_crashed_worker_fails_its_seed_with_its_last_output() -> None:
     with a_farm(DIES) as farm:
-        found = outcomes(farm, *map(quick, range(6)))
-    assert [found[seed].failure for seed in range(6)] == ["", "", "", CRASHED, "", ""]
-    assert "signal 6\nlast words" in found[3].story
+        by_seed = outcomes(farm, *map(quick, range(6)))
+    assert [by_seed[seed].failure for seed in range(6)] == ["", "", "", CRASHED, "", ""]
+    assert "signal 6\nlast words" in by_seed[3].story
 
 
 @pytest.mark.net
 def test_simulator_exception_fails_the_seed_with_the_traceback() -> None:
     with a_farm(RAISES) as farm:
-        found = outcomes(farm, *map(quick, range(2, 5)))
-    assert found[3].failure == CRASHED
-    assert "OSError: a broken simulator" in found[3].story
+        by_seed = outcomes(farm, *map(quick, range(2, 5)))
+    assert by_seed[3].failure == CRASHED
+    assert "OSError: a broken simulator" in by_seed[3].story
 
 
 def children(parent: int) -> list[int]:
@@ -358,8 +360,8 @@ def alive(pid: int) -> bool:
 def wait_for(what: Callable[[], Any], limit_s: float = 20.0) -> Any:
     until_s = time.monotonic() + limit_s
     while time.monotonic() < until_s:
-        if found := what():
-            return found
+        if value := what():
+            return value
         time.sleep(0.02)
     pytest.fail("timed out waiting for the condition")
 
@@ -408,15 +410,15 @@ def called(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, st
 def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]) -> None:
     args = ("run", "--seeds", "0..1", "--profile", "short", "--json")
     code, out, err = called(capsys, *args)
-    found = json.loads(out)
+    summary = json.loads(out)
     assert (code, err) == (0, "")
-    assert found["seeds"] == 2
-    assert found["ran_twice"] == 1
+    assert summary["seeds"] == 2
+    assert summary["ran_twice"] == 1
     wanted = "violations simulated_hours events ops_checked sometimes_hit sometimes_defined"
-    assert not [x for x in [*wanted.split(), "commit", "profile", "speed"] if x not in found]
-    assert {"faults", "missed", "failed"} <= found.keys()
-    assert found["events"] > 10_000
-    assert found["ops_checked"] > 100
+    assert not [x for x in [*wanted.split(), "commit", "profile", "speed"] if x not in summary]
+    assert {"faults", "missed", "failed"} <= summary.keys()
+    assert summary["events"] > 10_000
+    assert summary["ops_checked"] > 100
 
 
 @pytest.mark.net
@@ -487,16 +489,20 @@ def test_shrunk_file_reproduces_the_failure(
     told = json.loads(out)
     assert code == 0
     assert told["events"] < told["events_before"]
-    found = regress.read(file.read_text("utf-8"))
-    assert (found.violated, found.plant, found.expected) == (told["number"], MISTAKE, "clean")
-    assert found.sentence == "Nothing is ever superseded."
+    regression = regress.read(file.read_text("utf-8"))
+    assert (regression.violated, regression.plant, regression.expected) == (
+        told["number"],
+        MISTAKE,
+        "clean",
+    )
+    assert regression.sentence == "Nothing is ever superseded."
 
     code, out, _ = called(capsys, "replay", str(file), "--json")
     again = json.loads(out)
     assert code == 1
-    assert again["digest"] == found.digest
+    assert again["digest"] == regression.digest
     assert again["events"] == told["events"]
-    assert found.violated in [violation["number"] for violation in again["violations"]]
+    assert regression.violated in [violation["number"] for violation in again["violations"]]
 
 
 @pytest.mark.net
@@ -510,12 +516,12 @@ def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> Non
 def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[str]) -> None:
     names = (MISTAKE, "only-the-new-value-replicated")
     code, out, _ = called(capsys, "zoo", *names, "--profile", "short", "--seeds", "20", "--json")
-    found = json.loads(out)
+    summary = json.loads(out)
     assert code == 0
-    assert (found["planted"], found["caught"]) == (2, 2)
-    assert 1 <= found["median_seeds"] <= 20
-    assert {entry["name"] for entry in found["entries"]} == {*names}
-    assert {entry["by"] for entry in found["entries"]} == {*found["first_by"]}
+    assert (summary["planted"], summary["caught"]) == (2, 2)
+    assert 1 <= summary["median_seeds"] <= 20
+    assert {entry["name"] for entry in summary["entries"]} == {*names}
+    assert {entry["by"] for entry in summary["entries"]} == {*summary["first_by"]}
 
 
 # --- Hunts and coverage ---------------------------------------------------------------------------
@@ -557,8 +563,8 @@ def test_list_of_judged_invariants_matches_the_source() -> None:
     folder = Path(bugs.__file__).parent
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
     texts = [file.read_text("utf-8") for file in files if file.stem != "hunt"]
-    found = {number for text in texts for number in re.findall(r'"([IDL]\d+)"', text)}
-    assert found == set(JUDGED)
+    in_source = {number for text in texts for number in re.findall(r'"([IDL]\d+)"', text)}
+    assert in_source == set(JUDGED)
 
 
 def test_coverage_counts_only_lines_inside_functions() -> None:

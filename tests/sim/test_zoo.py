@@ -109,8 +109,8 @@ def test_every_judged_invariant_is_the_first_to_catch_some_bug(
 
 def modules() -> Iterator[ModuleType]:
     for package in (dynamo.core, dynamo.client, dynamo.sim, dynamo.storage):
-        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if found.name.rpartition(".")[2] not in (
+        for module_info in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            if module_info.name.rpartition(".")[2] not in (
                 "aio",
                 "blocking",
                 "farm",
@@ -118,20 +118,20 @@ def modules() -> Iterator[ModuleType]:
                 "turns",
                 "wires",
             ):
-                yield importlib.import_module(found.name)
+                yield importlib.import_module(module_info.name)
 
 
 def contents() -> dict[tuple[str, str], Any]:
     """Return every function, constant and class attribute that a bug could replace."""
-    found: dict[tuple[str, str], Any] = {}
+    attributes: dict[tuple[str, str], Any] = {}
     for module in modules():
         for name, value in vars(module).items():
             if callable(value) or name.isupper():
-                found[module.__name__, name] = value
+                attributes[module.__name__, name] = value
             if isinstance(value, type) and value.__module__ == module.__name__:
                 owner = f"{module.__name__}.{name}"
-                found.update(((owner, member), x) for member, x in vars(value).items())
-    return found
+                attributes.update(((owner, member), x) for member, x in vars(value).items())
+    return attributes
 
 
 def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:

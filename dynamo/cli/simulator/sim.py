@@ -65,14 +65,14 @@ class Seeds(show.ParamType):
     ) -> range:
         if isinstance(value, range):
             return value
-        found = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", str(value))
-        if not found or (found[2] and int(found[2]) < int(found[1])):
+        match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", str(value))
+        if not match or (match[2] and int(match[2]) < int(match[1])):
             self.fail(
                 f"{value!r} is not a range of seeds: use a range such as 0..199, or one number",
                 param,
                 ctx,
             )
-        return range(int(found[1]), int(found[2] or found[1]) + 1)
+        return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
 # --- run --------------------------------------------------------------------------------------

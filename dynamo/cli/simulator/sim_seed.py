@@ -59,10 +59,12 @@ def asked(what: int | Path, profile: str, plant: str) -> Job:
         entry = ENTRIES[plant]
         return Job(what, entry.within(profile), plant, entry.draw(what, profile))
     try:
-        found = regress.read(read_text(what), str(what))
+        regression = regress.read(read_text(what), str(what))
     except (regress.NotARegression, EncodingError) as error:
         raise click.UsageError(str(error)) from None
-    return Job(found.draw.seed, found.draw.profile, plant or found.plant, found.draw)
+    return Job(
+        regression.draw.seed, regression.draw.profile, plant or regression.plant, regression.draw
+    )
 
 
 # --- replay -----------------------------------------------------------------------------------
@@ -251,7 +253,7 @@ def shrink(
     from dynamo.sim.runs import regress
 
     path.write_text(regress.write(regression), "utf-8")
-    found = {
+    summary = {
         "file": str(path),
         "number": number,
         "events_before": shrinker.first.events,
@@ -262,10 +264,10 @@ def shrink(
         "commit": commit(),
     }
     if shell.json:
-        shell.emit({**found, "draw": regress.plain(shrinker.best), "story": last.story})
+        shell.emit({**summary, "draw": regress.plain(shrinker.best), "story": last.story})
     else:
         shell.print(last.story)
-        shell.print(_shrunk_text(found))
+        shell.print(_shrunk_text(summary))
     return exits.OK
 
 
@@ -351,16 +353,16 @@ def _regression(
     )
 
 
-def _shrunk_text(found: dict[str, Any]) -> str:
+def _shrunk_text(summary: dict[str, Any]) -> str:
     ended = (
         "nothing smaller fails"
-        if found["complete"]
+        if summary["complete"]
         else ("time limit reached, it may shrink further")
     )
     return (
-        f"\n{found['events_before']:,} events before, {found['events']:,} now: "
-        f"{found['share']:.1%} ({found['tried']} runs tried, {ended}).\n"
-        f"Written to {found['file']}. Again: {suggest.command('sim replay', found['file'])}"
+        f"\n{summary['events_before']:,} events before, {summary['events']:,} now: "
+        f"{summary['share']:.1%} ({summary['tried']} runs tried, {ended}).\n"
+        f"Written to {summary['file']}. Again: {suggest.command('sim replay', summary['file'])}"
     )
 
 

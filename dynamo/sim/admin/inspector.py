@@ -114,5 +114,5 @@ class Inspector(Asker):
 
 def inspector_of(world: World) -> Inspector:
     """Return the world's inspector, creating it if necessary."""
-    found = world.clients.get(NAME)
-    return found if isinstance(found, Inspector) else Inspector(world)
+    endpoint = world.clients.get(NAME)
+    return endpoint if isinstance(endpoint, Inspector) else Inspector(world)

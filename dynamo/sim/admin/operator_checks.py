@@ -239,6 +239,6 @@ def meddle(world: World, wait_ms: int) -> None:
     while people.busy and world.now_ms < until_ms:
         world.run_until(world.now_ms + wait_ms)
     people.judge()
-    found = world.hosts[people.node].node
-    if found is not None:
-        people.judge_door(Access(found.cluster))
+    node = world.hosts[people.node].node
+    if node is not None:
+        people.judge_door(Access(node.cluster))

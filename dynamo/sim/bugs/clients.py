@@ -61,7 +61,7 @@ def late_answer_given_to_the_next(patcher: Patcher) -> None:
 
     def handle(self: Engine, now_ms: int, address: str, messages: Any, tag: bytes = b"") -> None:
         waiting = self._nodes[address].waiting
-        found = []
+        delivered = []
         for message in messages:
             if message.req not in waiting:
                 kinds: dict[Any, Any] = {m.GetOk: m.Get, m.PutOk: m.Put}
@@ -69,8 +69,8 @@ def late_answer_given_to_the_next(patcher: Patcher) -> None:
                     if item.op is not None and item.op.kind is kinds.get(type(message)):
                         message = replace(message, req=req)
                         break
-            found.append(message)
-        real(self, now_ms, address, found, tag)
+            delivered.append(message)
+        real(self, now_ms, address, delivered, tag)
 
     patcher.set(Engine, "handle", handle)
 

@@ -335,7 +335,7 @@ def refused_and_stored(patcher: Patcher) -> None:
     real = Writes._resolve_context
 
     def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
-        found = real(self, op, clock)
-        return {} if found is None else found
+        covered = real(self, op, clock)
+        return {} if covered is None else covered
 
     patcher.set(Writes, "_resolve_context", context)

@@ -76,11 +76,11 @@ def inner_maps_not_merged(patcher: Patcher) -> None:
         merged = real(self, kind, mine, theirs)
         if kind != MAP:
             return merged
-        found, left, right = (packed.Branch(MAP, store) for store in (merged, mine, theirs))
-        found.changes = {
+        joined, left, right = (packed.Branch(MAP, store) for store in (merged, mine, theirs))
+        joined.changes = {
             key: left.get(key) for key in left.stored_keys() if key[0] == MAP and right.get(key)
         }
-        return packed._decoded(found.close())
+        return packed._decoded(joined.close())
 
     patcher.set(packed._Join, "stores", stores)
 

@@ -73,8 +73,8 @@ def one_step_flip(patcher: Patcher) -> None:
     real = PaxosAttempt.result
 
     def result(self: PaxosAttempt) -> Ownership:
-        found = real(self)
-        return ring.advanced(found) if found.phase == SWITCHED else found
+        ownership = real(self)
+        return ring.advanced(ownership) if ownership.phase == SWITCHED else ownership
 
     patcher.set(PaxosAttempt, "result", result)
 
@@ -150,8 +150,8 @@ def target_derived_again(patcher: Patcher) -> None:
         if not any(goal.ver for goal in stored):
             return real(self, partition)
         now = [ownership.current for ownership in self._table.ownerships]
-        found = planner.plan(now, cluster.target_members(), self._config.n)
-        cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
+        planned = planner.plan(now, cluster.target_members(), self._config.n)
+        cluster.goals = [Goal(1, 0, tuple(owners)) for owners in planned]
         try:
             return real(self, partition)
         finally:

@@ -120,7 +120,7 @@ def near(
     }  # fmt: skip
 
     def needs(drawn: Draw) -> Draw:
-        found = replace(
+        tailored = replace(
             drawn,
             nodes=nodes,
             config=config,
@@ -129,8 +129,8 @@ def near(
             **{**usual, **others},
         )
         if restless_ms:
-            found = replace(found, steps=(*found.steps, *_restless(found, restless_ms)))
-        return _settled(found) if found.steps else found
+            tailored = replace(tailored, steps=(*tailored.steps, *_restless(tailored, restless_ms)))
+        return _settled(tailored) if tailored.steps else tailored
 
     return needs
 

@@ -311,8 +311,8 @@ def checks_not_checked(patcher: Patcher) -> None:
     """Record checksums are not verified."""
 
     def record(self: Replica, storage_key: bytes) -> bytes:
-        found: bytes | None = self._store.get(OBJECTS, storage_key)
-        return found or b""
+        stored: bytes | None = self._store.get(OBJECTS, storage_key)
+        return stored or b""
 
     def rows(
         self: Replica, start: bytes, end: bytes, limit: int, bytes_max: int = 0
@@ -420,12 +420,12 @@ def deletes_not_exchanged(patcher: Patcher) -> None:
     def rows(
         self: Replica, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
     ) -> list[tuple[bytes, bytes]]:
-        found = []
+        live_rows = []
         for storage_key, record in real(self, start, end, limit, bytes_max):
             values = dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
             if not values or any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
-                found.append((storage_key, record))
-        return found
+                live_rows.append((storage_key, record))
+        return live_rows
 
     patcher.set(Replica, "rows", rows)
 

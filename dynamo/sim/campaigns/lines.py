@@ -27,14 +27,14 @@ class Lines:
         self._all: dict[str, dict[int, None]] = {}
         self._before: Any = None
         for file, text in sources.items():
-            found = self._all.setdefault(file, {})
+            file_lines = self._all.setdefault(file, {})
             for code in _functions(compile(text, file, "exec", dont_inherit=True)):
                 lines = dict.fromkeys(line for _, _, line in code.co_lines() if line)
                 if len(lines) > 1:
                     lines.pop(code.co_firstlineno, None)  # the `def` itself
                 key = (file, code.co_firstlineno, code.co_name)
                 self._left.setdefault(key, {}).update(lines)
-                found.update(lines)
+                file_lines.update(lines)
 
     def __enter__(self) -> Self:
         self._before = sys.gettrace()
@@ -63,10 +63,10 @@ class Lines:
 
     def missed(self) -> dict[str, list[int]]:
         """Lines that have not run, by file."""
-        found: dict[str, dict[int, None]] = {file: {} for file in self._all}
+        by_file: dict[str, dict[int, None]] = {file: {} for file in self._all}
         for (file, _, _), lines in self._left.items():
-            found[file].update(lines)
-        return {file: sorted(lines) for file, lines in found.items()}
+            by_file[file].update(lines)
+        return {file: sorted(lines) for file, lines in by_file.items()}
 
     def counts(self) -> dict[str, tuple[int, int]]:
         """Return the executed and total line counts, by file."""
@@ -87,10 +87,10 @@ def _functions(code: CodeType) -> Iterator[CodeType]:
 
 def ranges(lines: list[int]) -> str:
     """Format line numbers as "12, 15-18, 40"."""
-    found: list[list[int]] = []
+    spans: list[list[int]] = []
     for line in lines:
-        if found and line == found[-1][1] + 1:
-            found[-1][1] = line
+        if spans and line == spans[-1][1] + 1:
+            spans[-1][1] = line
         else:
-            found.append([line, line])
-    return ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in found)
+            spans.append([line, line])
+    return ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in spans)

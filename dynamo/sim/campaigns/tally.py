@@ -46,8 +46,8 @@ class Tally:
         self.cpu_s += outcome.cpu_s
         ms, cpu_s = self._by_nodes.get(outcome.nodes, (0, 0.0))
         self._by_nodes[outcome.nodes] = (ms + outcome.simulated_ms, cpu_s + outcome.cpu_s)
-        for sums, found in ((self.ops, outcome.ops), (self.marks, outcome.marks)):
-            for what, count in found.items():
+        for sums, counts in ((self.ops, outcome.ops), (self.marks, outcome.marks)):
+            for what, count in counts.items():
                 sums[what] = sums.get(what, 0) + count
 
     @property
@@ -75,8 +75,8 @@ class Tally:
     @property
     def faults(self) -> dict[str, int]:
         """Faults that were injected, by kind, the most frequent first."""
-        found = [(what, n) for what, n in self.marks.items() if what.startswith(FAULT)]
-        return {what.removeprefix(FAULT): n for what, n in sorted(found, key=lambda x: (-x[1], x))}
+        counts = [(what, n) for what, n in self.marks.items() if what.startswith(FAULT)]
+        return {what.removeprefix(FAULT): n for what, n in sorted(counts, key=lambda x: (-x[1], x))}
 
     @property
     def missed(self) -> list[str]:
@@ -157,8 +157,8 @@ class Tally:
         for outcome in self.failed:
             for what in outcome.numbers or [outcome.failure]:
                 kinds[what] = kinds.get(what, 0) + 1
-        found = ", ".join(f"{what} in {count}" for what, count in kinds.items())
-        return f"{len(self.failed)}: {found}"
+        summary = ", ".join(f"{what} in {count}" for what, count in kinds.items())
+        return f"{len(self.failed)}: {summary}"
 
     def _reached(self) -> str:
         missed = f"; missed: {', '.join(self.missed)}" if self.missed else ""

@@ -89,7 +89,7 @@ class Acks:
 
     def only_on(self, disk: Disk) -> list[Write]:
         """Return acknowledged writes that this disk has, and that no host has or ever purged."""
-        found: dict[str, Write] = {}
+        writes: dict[str, Write] = {}
         for write, put, _ in self._puts.values():
             storage_key = ring.storage_key(put.key, self._world.config.partitions)
             if write.status == OK and self._has(disk, storage_key, put.put_id, False):
@@ -97,8 +97,8 @@ class Acks:
                 if not self._was_collected(storage_key, put.put_id) and not any(
                     self._has(other, storage_key, put.put_id, False) for other in others
                 ):
-                    found[write.uid] = write
-        return list(found.values())
+                    writes[write.uid] = write
+        return list(writes.values())
 
     def _was_collected(self, storage_key: bytes, put_id: bytes) -> bool:
         return any(self.purged_up_to(storage_key, actor) >= n for actor, n in self._dots_of(put_id))

@@ -84,13 +84,13 @@ def rows_of(world: World, storage_key: bytes) -> dict[str, bytes]:
 
 def hints_of(world: World, storage_key: bytes) -> dict[str, tuple[list[str], bytes]]:
     """Return the targets and content of each host's hint for a key."""
-    found = {}
+    hints = {}
     for name, host in world.hosts.items():
         record = host.disk.peek(HINTS, storage_key)
         if record is not None and intact(storage_key, record):
             hint_targets, _, obj, _ = decode_hint(record[CHECKSUM_BYTES:])
-            found[name] = (hint_targets, obj)
-    return found
+            hints[name] = (hint_targets, obj)
+    return hints
 
 
 def note_broken(world: World, key: bytes) -> None:

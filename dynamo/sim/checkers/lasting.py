@@ -115,15 +115,15 @@ class Lasting(Checker):
                 "I1", key, f"no value is returned {where}, but {known[-1]} was acknowledged"
             )
         for uid in uids:
-            found = oracle.writes.get(uid)
-            later = next((write for write in known if found and found.bit & write.past), None)
+            returned = oracle.writes.get(uid)
+            later = next((write for write in known if returned and returned.bit & write.past), None)
             if later is None:
                 continue
             if oracle.may_return(uid):
                 oracle.retry_siblings += 1
             else:
                 oracle.accuse(
-                    "I4", key, f"{found} is returned {where}, but {later} had replaced it"
+                    "I4", key, f"{returned} is returned {where}, but {later} had replaced it"
                 )
 
 

@@ -103,17 +103,17 @@ class Merging(Checker):
         def sure(write: Write) -> bool:
             return strict and write.strict and write.ended_ms < begun_ms
 
-        found = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
+        updates = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
         where = f"in a read from {begun_ms} to {self.world.now_ms}"
         if isinstance(value, int):
-            low = sum(c.amount for c in found if sure(c.write) or c.amount < 0)
-            high = sum(c.amount for c in found if sure(c.write) or c.amount > 0)
+            low = sum(c.amount for c in updates if sure(c.write) or c.amount < 0)
+            high = sum(c.amount for c in updates if sure(c.write) or c.amount > 0)
             if not low <= value <= high:
                 self.oracle.accuse(
                     "I7", key, f"the counter is {value} {where}; expected {low} to {high}"
                 )
         else:
-            self._judge_elements(key, value, found, sure, where)
+            self._judge_elements(key, value, updates, sure, where)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
@@ -122,7 +122,7 @@ class Merging(Checker):
 
     def settled(self, key: bytes, answers: Iterable[tuple[str, Any]]) -> None:
         """Check the number, elements or fields that each node returned at rest."""
-        found = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
+        updates = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
         loss_ms = self.oracle.loss_ms
 
         def sure(write: Write) -> bool:
@@ -131,16 +131,21 @@ class Merging(Checker):
         for node, value in answers:
             where = f"at rest, to {node}"
             if kind_of(key) == cv.COUNTER:
-                self._judge_sum(key, value, found, sure, where)
+                self._judge_sum(key, value, updates, sure, where)
             else:
-                self._judge_elements(key, value, found, sure, where)
+                self._judge_elements(key, value, updates, sure, where)
 
     def _judge_sum(
-        self, key: bytes, value: int, found: list[Change], sure: Callable[[Write], bool], where: str
+        self,
+        key: bytes,
+        value: int,
+        updates: list[Change],
+        sure: Callable[[Write], bool],
+        where: str,
     ) -> None:
-        known = sum(change.amount for change in found if sure(change.write))
-        open_ = [change.amount for change in found if not sure(change.write)]
-        open_ += [change.amount for change in found if sure(change.write) and change.copied()]
+        known = sum(change.amount for change in updates if sure(change.write))
+        open_ = [change.amount for change in updates if not sure(change.write)]
+        open_ += [change.amount for change in updates if sure(change.write) and change.copied()]
         low = known + sum(amount for amount in open_ if amount < 0)
         sums = 1  # bit i is set if some subset of the unknown updates sums to `low` + i
         for amount in open_:
@@ -154,12 +159,17 @@ class Merging(Checker):
             )
 
     def _judge_elements(
-        self, key: bytes, value: Any, found: list[Change], sure: Callable[[Write], bool], where: str
+        self,
+        key: bytes,
+        value: Any,
+        updates: list[Change],
+        sure: Callable[[Write], bool],
+        where: str,
     ) -> None:
         if isinstance(value, dict):
             total = value.get(INNER, {}).get(TOTAL, 0)
             value = value.get(ELEMENTS, ())
-            belongs = sum(change.amount for change in found if change.element in value)
+            belongs = sum(change.amount for change in updates if change.element in value)
             if total != belongs:
                 self.oracle.accuse(
                     "I7",
@@ -167,9 +177,9 @@ class Merging(Checker):
                     f"the map's counter is {total} {where}, but its elements imply {belongs}",
                 )
         held = dict.fromkeys(value)
-        added = {change.element: change for change in found if change.amount > 0}
+        added = {change.element: change for change in updates if change.amount > 0}
         taken: dict[str, bool] = {}  # element -> whether it is certain
-        for change in found:
+        for change in updates:
             if change.amount < 0:
                 taken[change.element] = taken.get(change.element, False) or sure(change.write)
         for element, add in added.items():

@@ -233,8 +233,8 @@ class Oracle:
 
     def seen(self, key: bytes, uids: Iterable[str]) -> Seen:
         """Return the writes covered by a context that came with exactly these values."""
-        found = [self.writes[uid] for uid in uids if uid in self.writes]
-        return bits_of(write for write in found if write.key == key)
+        writes = [self.writes[uid] for uid in uids if uid in self.writes]
+        return bits_of(write for write in writes if write.key == key)
 
     def shown(self, key: bytes, uids: Sequence[str], now_ms: int, few: bool = False) -> Seen:
         """Check the values of a response, and return what its context covers.
@@ -330,9 +330,9 @@ class Oracle:
             if write.ended_ms < begun_ms:
                 self.accuse("I6", key, f"{write} is missing from a strict read at {now_ms}")
         for uid in uids:
-            found = self.writes.get(uid)  # a phantom has already been reported
-            if found is not None and found.bit & history.strictly_past:
-                self._judge_stale(history, found, begun_ms, now_ms)
+            returned = self.writes.get(uid)  # a phantom has already been reported
+            if returned is not None and returned.bit & history.strictly_past:
+                self._judge_stale(history, returned, begun_ms, now_ms)
 
     def _judge_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
         for later in history.of(history.strict):
@@ -360,13 +360,13 @@ class Oracle:
 
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
         """Check a strict or final read of a set that its clients merge (I8)."""
-        found = dict.fromkeys(elements)
+        present = dict.fromkeys(elements)
         for write in self.of(key).writes:
             due = write.status == OK and write.ended_ms < begun_ms and self._must_stay(write)
-            if due and write.uid not in found:
+            if due and write.uid not in present:
                 self.accuse("I8", key, f"the element of {write} is missing at {now_ms}")
         tries: dict[str, str] = {}
-        for uid in found:
+        for uid in present:
             change = self.writes[uid].change if uid in self.writes else ""
             if change and tries.setdefault(change, uid) != uid:
                 self.accuse("I7", key, f"one change counts twice, as {tries[change]} and as {uid}")
@@ -439,7 +439,7 @@ class Oracle:
         return write is not None and write.mortal
 
     def _present(self, key: bytes, shown: Iterable[str], held: Sequence[str]) -> list[Write]:
-        found: dict[str, Write] = {}
+        present: dict[str, Write] = {}
         for uid in [*shown, *held]:
             write = self.writes.get(uid)
             if write is None or write.key != key:
@@ -447,8 +447,8 @@ class Oracle:
             elif write.status == FAIL:
                 self.accuse("I2", key, f"{write} is present at rest")
             else:
-                found[uid] = write
-        return list(found.values())
+                present[uid] = write
+        return list(present.values())
 
     def _nothing_missing(self, key: bytes, present: list[Write]) -> None:
         history = self.of(key)
@@ -475,14 +475,14 @@ class Oracle:
         for write in happened.values():
             covered |= write.past
         for uid in shown:
-            found = self.writes.get(uid)
-            if found is None or not found.bit & covered:
+            returned = self.writes.get(uid)
+            if returned is None or not returned.bit & covered:
                 continue
-            other = next(write for write in happened.values() if found.bit & write.past)
+            other = next(write for write in happened.values() if returned.bit & write.past)
             self._came_back(
                 "I3" if other.delete else "I4",
-                found,
-                f"{found} is shown at rest; {other} covers it",
+                returned,
+                f"{returned} is shown at rest; {other} covers it",
             )
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:

@@ -87,13 +87,13 @@ def habits(
     mortal = rng.choice((0.0, 0.0, 0.0, 0.1))
     durable = rng.choice((0.0, 0.3, 1.0))
     together = 1 if crowded else rng.choice((1, 5, 10))
-    found = []
+    clients = []
     for _ in range(count):
         weights = _weights(rng, exact, crowded)
         pace_ms = 0
         if not crowded:
             pace_ms = 1_000 * count // RATE
-        found.append(
+        clients.append(
             ClientProfile(
                 weights=weights,
                 keys=keys,
@@ -125,7 +125,7 @@ def habits(
         loner=True,
         levels=strict(config, copies),
     )
-    return (*found, loner)
+    return (*clients, loner)
 
 
 # Extra actions, with the share of seeds that use them. Each takes a fifth of a client's work.
@@ -138,7 +138,7 @@ BESIDES = {
 }
 
 
-def besides(seed: int, found: tuple[ClientProfile, ...]) -> tuple[ClientProfile, ...]:
+def besides(seed: int, clients: tuple[ClientProfile, ...]) -> tuple[ClientProfile, ...]:
     """Return the same clients, which in some seeds also use buckets with other semantics.
 
     A separate generator is used, so that all other seeds stay unchanged.
@@ -153,7 +153,7 @@ def besides(seed: int, found: tuple[ClientProfile, ...]) -> tuple[ClientProfile,
         habit
         if habit.loner
         else replace(habit, weights={**habit.weights, **dict.fromkeys(more, weight)})
-        for habit in found
+        for habit in clients
         for weight in (sum(habit.weights.values()) // 4,)
     )
 

@@ -70,38 +70,38 @@ def read_range(client: Client) -> Lane:
         query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
     )
     began_ms = world.now_ms
-    found: list[ScannedKey] = []
+    items: list[ScannedKey] = []
     try:
         while not walk.complete and world.now_ms < client.until_ms:
             for ops in fetch(walk):
                 if ops and ops[0].kind is m.Range and rng.random() < ANY_COORDINATOR:
                     ops[0].pin = rng.choice(list(world.hosts))
                 yield ops
-            found += iter(walk.take, None)
+            items += iter(walk.take, None)
     except DynamoError:
         world.mark("range gave up")
     if walk.complete:
         world.mark("range completed")
-    _check(client, query, found, walk.complete, began_ms)
+    _check(client, query, items, walk.complete, began_ms)
 
 
 def _check(
-    client: Client, query: Query, found: list[ScannedKey], complete: bool, began_ms: int
+    client: Client, query: Query, items: list[ScannedKey], complete: bool, began_ms: int
 ) -> None:
     oracle, now_ms = client.oracle, client.world.now_ms
     what = f"a range read by {client.name} from {began_ms} to {now_ms}"
-    keys, returned = query.keys(), [item.full for item in found]
+    keys, returned = query.keys(), [item.full for item in items]
     if returned != [key for key in keys if key in returned][: query.limit]:
         oracle.accuse("I18", returned[0], f"{what} violates its order, bounds or limit: {query}")
         return
-    for item in found:
+    for item in items:
         uids = oracle.payloads(item.full, item.response.values, f"to {what}")
         if not uids:
             oracle.accuse("I18", item.full, f"{what} returns a key without a value")
         oracle.shown(item.full, uids, now_ms)
         oracle.strict_read(item.full, uids, began_ms, now_ms)
-    if not complete or len(found) == query.limit:
-        keys = keys[: keys.index(returned[-1])] if found else []
+    if not complete or len(items) == query.limit:
+        keys = keys[: keys.index(returned[-1])] if items else []
     for key in keys:
         history = oracle.of(key)
         for write in history.uncovered(history.strict, 0):

@@ -41,12 +41,12 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     walk = Walk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
-    found: list[bytes] = []
+    scanned: list[bytes] = []
     try:
         while not walk.complete:
             yield from fetch(walk)
             while (item := walk.take()) is not None:
-                found.append(item.full)
+                scanned.append(item.full)
                 if item.full.startswith((PREFIX, REPEATS_PREFIX)):
                     continue
                 uids = oracle.payloads(
@@ -57,8 +57,8 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
         world.mark("scan gave up")
         return
     world.mark("scan completed")
-    oracle.scanned(due, found, began_ms, world.now_ms)
-    order = [ring.storage_key(key, partitions) for key in found]
+    oracle.scanned(due, scanned, began_ms, world.now_ms)
+    order = [ring.storage_key(key, partitions) for key in scanned]
     if order != sorted(order):
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 

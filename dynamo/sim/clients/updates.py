@@ -112,10 +112,10 @@ def tag(client: Client) -> Lane:
     if client.rng.random() < 0.5:
         yield from _update(client, key, cv.SET, lambda element: [[[], cv.ADD, element]], 1)
         return
-    found = yield from _read(client, key, cv.SET)
-    if found is None or not found[0].store or client.rng.random() < 0.3:
+    read = yield from _read(client, key, cv.SET)
+    if read is None or not read[0].store or client.rng.random() < 0.3:
         return
-    state, context = found
+    state, context = read
     held = client.rng.choice(sorted(state.store))
     dots = [part for dot in sorted(state.store[held]) for part in dot]
     yield from _update(

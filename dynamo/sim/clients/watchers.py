@@ -136,8 +136,8 @@ class Observer(Caller):
             self._check(self._watcher.ready.popleft())
         self.world.at(self.world.now_ms + self.rng.choice((1, 1, 5, 80)), self._fetch)
 
-    def _check(self, found: ScannedKey) -> None:
-        oracle, key, response = self.world.oracle, found.full, found.response
+    def _check(self, item: ScannedKey) -> None:
+        oracle, key, response = self.world.oracle, item.full, item.response
         self.world.mark("watch delivered a state")
         last = self.delivered[key]
         what = f"the watch of {self.name} at {self.world.now_ms}"
@@ -208,7 +208,7 @@ class Observers:
 
         If most clocks go back, replicas show an expired value again, but a watch must not.
         """
-        world, found = self._world, []
+        world, states = self._world, []
         storage_key = ring.storage_key(key, world.config.partitions)
         for name in world.table.owners(ring.partition_of(key, world.config.partitions)):
             node, record = (
@@ -225,8 +225,8 @@ class Observers:
             overdue = sorted(filter(self._is_overdue, live), key=itemgetter(dvv.EXPIRES_MS))
             for count in range(len(overdue) + 1):
                 shown = [value for value in live if value not in overdue[:count]]
-                found.append(sorted(uid_of(payload) for *_, payload in shown))
-        return found
+                states.append(sorted(uid_of(payload) for *_, payload in shown))
+        return states
 
     def _is_overdue(self, value: dvv.Value) -> bool:
         """Whether a value has outlived its ttl in true time."""

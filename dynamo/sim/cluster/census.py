@@ -38,8 +38,8 @@ def public(of: str) -> str:
 
 def keys_of(names: list[str]) -> dict[str, AccessKeyRecord]:
     """Return a ring's initial access keys: one for each node, and an admin key."""
-    found = {name: AccessKeyRecord(1, (public(name),), (("node", "", ""),)) for name in names}
-    return found | {ADMIN_NAME: AccessKeyRecord(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
+    node_keys = {name: AccessKeyRecord(1, (public(name),), (("node", "", ""),)) for name in names}
+    return node_keys | {ADMIN_NAME: AccessKeyRecord(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
 
 
 class Census:

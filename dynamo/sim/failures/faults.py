@@ -108,7 +108,7 @@ def schedule(
     longest_ms: int,
 ) -> list[Fault]:
     """Generate faults of these kinds at random times, one per `every_ms` on average."""
-    found: list[Fault] = []
+    faults: list[Fault] = []
     at_ms = 0
     while kinds:
         at_ms += 1 + int(rng.expovariate(1 / every_ms))
@@ -131,8 +131,8 @@ def schedule(
         elif kind == "oneway":
             for_ms = until_ms - at_ms
         amount_ms = _amount_ms(rng, kind, for_ms)
-        found.append(Fault(at_ms, kind, host, for_ms, groups, hold, amount_ms))
-    return found
+        faults.append(Fault(at_ms, kind, host, for_ms, groups, hold, amount_ms))
+    return faults
 
 
 def _amount_ms(rng: random.Random, kind: str, for_ms: int) -> int:

@@ -125,8 +125,8 @@ def _asks_first(real: Real, roll: Roll) -> Real:
     def doubt(self: Writes, asked: m.Put, deadline_ms: int) -> m.Put:
         if roll() and not asked.attempt:
             return replace(asked, attempt=1)
-        found: m.Put = real(self, asked, deadline_ms)
-        return found
+        put: m.Put = real(self, asked, deadline_ms)
+        return put
 
     return doubt
 
@@ -233,8 +233,8 @@ def _register_refused(real: Real, roll: Roll) -> Real:
 
     def stale(self: Routing, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         # Make the sender's register appear one version older, so that the real code rejects it.
-        found: bool = real(self, sender, req, partition, ver - 1 if roll() else ver, phase)
-        return found
+        is_stale: bool = real(self, sender, req, partition, ver - 1 if roll() else ver, phase)
+        return is_stale
 
     return stale
 

@@ -241,7 +241,7 @@ class Disk(MemoryStore):
     def held(self, storage_key: bytes, synced: bool = False) -> list[bytes]:
         """Return a key's stored row and hint objects. With `synced`, only durable ones."""
         read = self.synced if synced and self._unsynced else self.peek
-        found = []
+        objects = []
         for space in (OBJECTS, HINTS):
             record = read(space, storage_key)
             if record is None or (self.rotten and not intact(storage_key, record)):
@@ -249,8 +249,8 @@ class Disk(MemoryStore):
             if self._damaged and self.unreadable(space, storage_key):
                 continue
             body = record[CHECKSUM_BYTES:]
-            found.append(body if space == OBJECTS else decode_hint(body).obj)
-        return found
+            objects.append(body if space == OBJECTS else decode_hint(body).obj)
+        return objects
 
 
 class Host:

@@ -99,21 +99,21 @@ class Network:
                 self._held.setdefault(link, []).append(frame)
                 return []
         weather, draw = self._weather, self._rng.random
-        found: list[Delivery] = []
+        deliveries: list[Delivery] = []
         if again and weather.replay and draw() < weather.replay:
-            found += self._replay(now_ms, source, target, frame)
+            deliveries += self._replay(now_ms, source, target, frame)
         if weather.loss and draw() < weather.loss:
             counts["lost"] += 1
-            return found
+            return deliveries
         if weather.corrupt:
             frame = Frame(*frame)  # callers may pass a plain tuple
             if type(frame.body) is bytes and draw() < weather.corrupt:
                 frame = self._corrupted(frame)
-        found.append((now_ms + self._delay_ms(source, target), source, target, frame))
+        deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
         if again and weather.double and draw() < weather.double:
             counts["doubled"] += 1
-            found.append((now_ms + self._delay_ms(source, target), source, target, frame))
-        return found
+            deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
+        return deliveries
 
     def plain_delay_ms(self, source: str, target: str) -> int:
         """Send a frame that will arrive once and intact, and return its delay.
@@ -187,7 +187,7 @@ class Network:
     def mend(self, now_ms: int, links: Iterable[tuple[str, str]], hold: bool) -> list[Delivery]:
         """Remove one cut from each link, releasing the held frames of links that reopen."""
         cuts = self._holding if hold else self._dropping
-        found: list[Delivery] = []
+        deliveries: list[Delivery] = []
         for link in links:
             left = cuts.get(link, 0) - 1
             if left > 0:
@@ -195,8 +195,8 @@ class Network:
                 continue
             cuts.pop(link, None)
             for frame in self._held.pop(link, ()) if link not in self._holding else ():
-                found.append((now_ms + self._delay_ms(*link), *link, frame))
-        return found
+                deliveries.append((now_ms + self._delay_ms(*link), *link, frame))
+        return deliveries
 
     # --- queries --------------------------------------------------------------------------------
 

@@ -60,8 +60,8 @@ class Regression:
 
 def plain(drawn: Draw) -> dict[str, Any]:
     """Convert a scenario to JSON types."""
-    found: dict[str, Any] = msgspec.to_builtins(drawn)
-    return found
+    data: dict[str, Any] = msgspec.to_builtins(drawn)
+    return data
 
 
 def from_plain(given: object) -> Draw:
@@ -89,12 +89,12 @@ def _nothing_unknown(where: str, given: Mapping[str, Any], kind: type[Any]) -> N
 
 def write(regression: Regression) -> str:
     """Return the file's text: readable JSON with one fault per line."""
-    found = {
+    header = {
         field.name: getattr(regression, field.name)
         for field in fields(Regression)
         if field.name != "draw"
     }
-    return _pretty({**found, "draw": plain(regression.draw)}, "") + "\n"
+    return _pretty({**header, "draw": plain(regression.draw)}, "") + "\n"
 
 
 def read(text: str, name: str = "the file") -> Regression:

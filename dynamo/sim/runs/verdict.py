@@ -191,7 +191,7 @@ def _judge_key(
     views: dict[str, list[str]] = {}
     held: dict[str, None] = {}
     ends: dict[str, int] = {}  # uid -> when it expires
-    found: dict[str, None] = {}  # elements of a set
+    set_elements: dict[str, None] = {}  # elements of a set
     dead: dict[bytes, None] = {}
     if any(write.attempts > 1 for write in oracle.writes_of(key)):
         dead = dead_at(owners)
@@ -220,13 +220,13 @@ def _judge_key(
             _judge_age(world, key, uids, ends, reader.node, ring_ms[reader.node] - CLOCKS_OFF_MS)
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
-                found.update(dict.fromkeys(elements(payload)))
+                set_elements.update(dict.fromkeys(elements(payload)))
     if any(host.disk.peek(ASIDE, storage_key) for host in world.hosts.values()):
         world.mark("keys left to people")  # it is unknown which values were deleted
     else:
         oracle.at_rest(key, views, list(held))
     if key.startswith(SET_PREFIX) and any(key in reader.answers for reader in readers):
-        oracle.set_read(key, found, world.now_ms + 1, world.now_ms)
+        oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 
 
 def _dead(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
@@ -255,8 +255,8 @@ def _judge_rows(world: World, rows: Rows) -> None:
         str(partition): {name: {} for name in world.table.owners(partition)}
         for partition in range(world.config.partitions)
     }
-    for name, found in rows.items():
-        for storage_key, record in found.items():
+    for name, records in rows.items():
+        for storage_key, record in records.items():
             key = full_key_of(storage_key)
             if key not in known:
                 oracle.accuse("I2", key, f"{name} holds a row for a key that was never written")

@@ -98,7 +98,7 @@ class Names:
 
     def in_words(self, text: str) -> str:
         """Replace the actors in a text with their letters."""
-        return _ACTOR.sub(lambda found: self.of(bytes.fromhex(found[0])), text)
+        return _ACTOR.sub(lambda match: self.of(bytes.fromhex(match[0])), text)
 
     def legend(self) -> list[str]:
         """List the node that each actor letter belongs to."""
