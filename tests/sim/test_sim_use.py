@@ -486,12 +486,12 @@ def test_shrunk_file_reproduces_the_failure(
         "Nothing is ever superseded.",
         "--json",
     )
-    told = json.loads(out)
+    summary = json.loads(out)
     assert code == 0
-    assert told["events"] < told["events_before"]
+    assert summary["events"] < summary["events_before"]
     regression = regress.read(file.read_text("utf-8"))
     assert (regression.violated, regression.plant, regression.expected) == (
-        told["number"],
+        summary["number"],
         MISTAKE,
         "clean",
     )
@@ -501,7 +501,7 @@ def test_shrunk_file_reproduces_the_failure(
     again = json.loads(out)
     assert code == 1
     assert again["digest"] == regression.digest
-    assert again["events"] == told["events"]
+    assert again["events"] == summary["events"]
     assert regression.violated in [violation["number"] for violation in again["violations"]]
 
 

@@ -340,10 +340,10 @@ def _regression(
 ) -> Any:
     from dynamo.sim.runs.regress import Regression
 
-    told = next((text for which, _, text in last.violations if which == number), "")
+    violation_text = next((text for which, _, text in last.violations if which == number), "")
     return Regression(
         violated=number,
-        sentence=sentence or told,
+        sentence=sentence or violation_text,
         found=f"seed {job.seed} of profile {job.profile} at {commit()}, "
         f"{shrinker.first.events:,} events shrunk to {shrinker.trial.events:,}",
         date=date.today().isoformat(),

@@ -77,37 +77,39 @@ class Inspector(Asker):
 
     def judge(self, keys: list[bytes]) -> None:
         """Check that the responses at rest match the disks (I5)."""
-        for (name, what), said in self.answers.items():
+        for (name, what), response in self.answers.items():
             disk = self._world.hosts[name].disk
             if what == "status":
                 rows = sum(1 for _ in disk.scan(OBJECTS))
-                self._compare(name, "keys", said.get("keys"), rows)
+                self._compare(name, "keys", response.get("keys"), rows)
                 if self._world.census.status(name) < LEFT:  # departed nodes get no updates
-                    self._compare(name, "ready", said.get("ready"), True)
-                self._compare(name, "pending", said.get("pending"), 0)
+                    self._compare(name, "ready", response.get("ready"), True)
+                self._compare(name, "pending", response.get("pending"), 0)
             elif what == "hints":
-                self._compare(name, "hints", len(said["hints"]), sum(1 for _ in disk.scan(HINTS)))
+                self._compare(
+                    name, "hints", len(response["hints"]), sum(1 for _ in disk.scan(HINTS))
+                )
         for key in keys:
             storage_key = ring.storage_key(key, self._world.config.partitions)
             for name, host in self._world.hosts.items():
-                said = self.answers.get((name, f"key {key.hex()}"), {})
-                if said:
+                response = self.answers.get((name, f"key {key.hex()}"), {})
+                if response:
                     record = host.disk.peek(OBJECTS, storage_key) or b""
-                    row = said["row"]["digest"] if said["row"] else ""
+                    row = response["row"]["digest"] if response["row"] else ""
                     self._compare(name, f"row of {key!r}", row, record[:CHECKSUM_BYTES].hex())
 
-    def _compare(self, node: str, what: str, said: object, there: object) -> None:
-        if said != there:
+    def _compare(self, node: str, what: str, response: object, there: object) -> None:
+        if response != there:
             self._world.oracle.accuse(
-                "I5", b"", f"{node} reports {what} as {said}, but it is {there}"
+                "I5", b"", f"{node} reports {what} as {response}, but it is {there}"
             )
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:
             asked = self._asked.pop(message.req, None)
             if asked is not None:
-                said = msgspec.json.decode(message.body)
-                self.answers[asked] = said
+                response = msgspec.json.decode(message.body)
+                self.answers[asked] = response
                 _, question = asked
                 self._world.mark(f"asked about {question.split()[0]}")
 

@@ -126,7 +126,7 @@ class Operator:
         self._due_ms = now_ms + TIMEOUT_MS
         self._world.attend(self)
 
-    def _answered(self, now_ms: int, ok: int, said: dict[str, Any]) -> None:
+    def _answered(self, now_ms: int, ok: int, response: dict[str, Any]) -> None:
         if not ok:
             self._world.mark("change refused")
             self._due_ms = now_ms + RETRY_MS
@@ -134,11 +134,11 @@ class Operator:
             return
         verb, _ = self._todo.pop(0)
         if verb == "plan":
-            self._todo[0] = ("commit", {"plan": said["plan"]})
+            self._todo[0] = ("commit", {"plan": response["plan"]})
         if self._todo:
             self._send(now_ms)
             return
-        self.task = said.get("task", "")
+        self.task = response.get("task", "")
         self._world.mark(f"committed: {self._step.verb}")
         self._world.record("committed", self._step.verb, self._step.names, self.task)
         self._due_ms = NEVER_MS

@@ -95,7 +95,7 @@ class Worker:
         self._answers = answers
         self._command = command
         self._popen: subprocess.Popen[bytes] | None = None
-        self._said: IO[bytes] | None = None  # the process's stderr output
+        self._stderr: IO[bytes] | None = None  # the process's stderr output
         self._listener: threading.Thread | None = None
 
     def give(self, job: Job, limit_s: float) -> None:
@@ -122,12 +122,12 @@ class Worker:
         return left_s <= 0 or now_s - self._began_s > PATIENCE * limit_s
 
     def _start(self) -> subprocess.Popen[bytes]:
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115  closed when the process is stopped
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  closed when the process is stopped
         popen = self._popen = subprocess.Popen(
             [sys.executable, *self._command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=self._said,
+            stderr=self._stderr,
             env=_environment(self.hash_seed),
             process_group=0,  # only the parent handles Ctrl-C
         )
@@ -153,7 +153,7 @@ class Worker:
         """
         popen, self._popen = self._popen, None
         self.job = None
-        if popen is None or self._said is None or self._listener is None:
+        if popen is None or self._stderr is None or self._listener is None:
             return ""
         if ended:
             with suppress(subprocess.TimeoutExpired):
@@ -165,9 +165,9 @@ class Worker:
         assert popen.stdin is not None
         with suppress(BrokenPipeError):
             popen.stdin.close()
-        with self._said as said:
-            said.seek(max(0, said.seek(0, os.SEEK_END) - TAIL_BYTES))
-            last = said.read().decode(errors="replace")
+        with self._stderr as stderr:
+            stderr.seek(max(0, stderr.seek(0, os.SEEK_END) - TAIL_BYTES))
+            last = stderr.read().decode(errors="replace")
         how = "killed" if code is None else f"exit code {code}" if code >= 0 else f"signal {-code}"
         return f"{how}\n{last}".rstrip()
 

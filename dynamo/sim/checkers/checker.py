@@ -85,7 +85,7 @@ class Watched:
         self.on_step = _listeners(judges, "stepped")
         self.on_answer = _listeners(judges, "answered")
 
-    def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
+    def dispatch_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Dispatch a host's write batch. `kept` says whether it was committed."""
         first, drafts = sorted_out(changes)
         touched = 0

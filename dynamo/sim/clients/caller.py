@@ -71,8 +71,8 @@ class Caller:
         self._report()
 
     def connection(self, now_ms: int, node: str, up: bool) -> None:
-        tell = self.engine.reachable if up else self.engine.lost
-        tell(now_ms, self.world.address_of[node])
+        notify = self.engine.reachable if up else self.engine.lost
+        notify(now_ms, self.world.address_of[node])
         self._report()
 
 

@@ -112,7 +112,7 @@ class Client(Caller):
         self.until_ms = until_ms
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._kept: dict[bytes, list[Known]] = {}  # recent views of each key, newest last
-        self._told: dict[bytes, Known] = {}  # each key's last response with at most one value
+        self._last_known: dict[bytes, Known] = {}  # each key's last response with at most one value
         # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
@@ -419,9 +419,9 @@ class Client(Caller):
             if all(other.context != gone.context for other in kept):
                 self._seen.pop((key, gone.context), None)
         if len(uids) < 2:
-            self._told[key] = known
+            self._last_known[key] = known
         else:
-            self._told.pop(key, None)
+            self._last_known.pop(key, None)
         return known, uids
 
     def kept(self, key: bytes) -> list[Known]:
@@ -434,7 +434,7 @@ class Client(Caller):
 
     def told(self, key: bytes) -> Known:
         """Return the starting context of a put whose caller has not read the key."""
-        return BLANK if self.habit.forgetful else self._told.get(key, BLANK)
+        return BLANK if self.habit.forgetful else self._last_known.get(key, BLANK)
 
     # --- writing --------------------------------------------------------------------------------
 

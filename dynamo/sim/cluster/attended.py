@@ -62,11 +62,11 @@ class Attended:
             client.wake(self._world.now_ms)
             self.attend(client)
 
-    def tell_clients(self, name: str, up: bool) -> None:
+    def notify_clients(self, name: str, up: bool) -> None:
         if self._notice_lost:
             for client in self.clients.values():
-                self._world.at(self._world.now_ms + 1, self._tell, client, name, up)
+                self._world.at(self._world.now_ms + 1, self._notify, client, name, up)
 
-    def _tell(self, client: Endpoint, name: str, up: bool) -> None:
+    def _notify(self, client: Endpoint, name: str, up: bool) -> None:
         client.connection(self._world.now_ms, name, up)
         self.attend(client)

@@ -62,7 +62,7 @@ class Clones:
         rng = random.Random(f"{world.seed}/clone/{alias}")
         host.node = world.census.node(alias, host.disk, rng, host.clock(world.now_ms))
         host.lives = 1
-        host.disk.watch = partial(self._tell_batch, host)
+        host.disk.watch = partial(self._check_batch, host)
         if rng.random() < 0.4:
             self.fronts[name] = alias
         world.network.cut(across([(alias,), apart]), False)
@@ -97,7 +97,7 @@ class Clones:
         host.queue.clear()
         host.called = False
 
-    def _tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
+    def _check_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Check only that a clone stores values that were put, under its own dots."""
         first, drafts = sorted_out(changes)
         for judge in self._world.judges:

@@ -66,10 +66,10 @@ class Losses:
             self.note_loss(name)
         self._world.record("unreadable", name, space, start, end)
 
-    def take_back(self, name: str, snapshot: Snapshot, told: bool) -> None:
+    def take_back(self, name: str, snapshot: Snapshot, unclean: bool) -> None:
         self._world.kill(name)
         host = self._world.hosts[name]
         host.disk.restore(snapshot)
-        host.disk.unclean = told
+        host.disk.unclean = unclean
         self.note_loss(name)
-        self._world.record("taken back", name, told)
+        self._world.record("taken back", name, unclean)

@@ -551,7 +551,7 @@ class World:
 
     def tell_clients(self, name: str, up: bool) -> None:
         """Notify clients that a node started or exited. Sockets do not report partitions."""
-        self._attended.tell_clients(name, up)
+        self._attended.notify_clients(name, up)
 
     # --- disk faults ------------------------------------------------------------------------------
 
@@ -602,7 +602,7 @@ class World:
 
     def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Report a write batch to the judges. `kept` says whether it was committed."""
-        self._watched.tell_batch(host, changes, kept)
+        self._watched.dispatch_batch(host, changes, kept)
 
     def tell_committed(self, host: Host, changes: list[Change]) -> None:
         """Report a committed write batch to the judges."""

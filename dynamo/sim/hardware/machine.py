@@ -82,7 +82,7 @@ class Disk(MemoryStore):
             return
         if self.doomed:
             self.may_have_lost_unsynced = True
-            self._tell(self._undo, False)
+            self._notify(self._undo, False)
             raise PowerCut
         if self.fsync_fails:
             self._fail_to_sync()
@@ -93,7 +93,7 @@ class Disk(MemoryStore):
             self._unsynced.append(changes)
             self._sync_if_due(sync)
         super().commit(sync)
-        self._tell(changes, True)
+        self._notify(changes, True)
         if self.compacts:
             self._compact()
 
@@ -101,7 +101,7 @@ class Disk(MemoryStore):
         self.compacts = ""
         self.compact()
 
-    def _tell(self, changes: list[Change], kept: bool) -> None:
+    def _notify(self, changes: list[Change], kept: bool) -> None:
         if self.watch is not None:
             self.watch(changes, kept)
 
@@ -117,7 +117,7 @@ class Disk(MemoryStore):
         if kept:
             self._undo.clear()
             self._used = True
-        self._tell(changes, kept)
+        self._notify(changes, kept)
         raise StoreFailed("the disk failed to sync")
 
     # --- faults ---------------------------------------------------------------------------------

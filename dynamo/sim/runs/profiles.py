@@ -35,7 +35,7 @@ from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
 from dynamo.sim.hardware.network import Weather
 from dynamo.sim.runs import growth
 
-FAULTS_TOLD = 20  # faults listed in a scenario's description
+FAULTS_LISTED = 20  # faults listed in a scenario's description
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
 BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
@@ -157,24 +157,24 @@ class Draw:
             lines.append(f"  forced {', '.join(f'{name} {x:g}' for name, x in self.forced)}")
         if self.steps:
             zones = f", zones {' '.join(self.zones)}" if self.zones else ""
-            lines.append(f"  ring: {'; '.join(map(_step_told, self.steps))}{zones}")
+            lines.append(f"  ring: {'; '.join(map(_describe_step, self.steps))}{zones}")
         if self.broken:
             broken = ", ".join(f"{host} {how}" for host, how in self.broken)
             lines.append(f"  broken in the liveness phase: {broken}, for {self.core_ms} ms")
-        lines += self._faults_told()
+        lines += self._describe_faults()
         lines += [f"  c{i} {_unusual(habit)}" for i, habit in enumerate(self.habits) if habit]
         return "\n".join(lines)
 
-    def _faults_told(self) -> list[str]:
+    def _describe_faults(self) -> list[str]:
         if self.faults is None:
             every = f"every {self.every_ms} ms, up to {self.longest_ms} ms"
             return [f"  faults {', '.join(self.kinds)}, {every}" if self.kinds else "  no faults"]
-        lines = [f"  {_told(fault)}" for fault in self.faults[:FAULTS_TOLD]]
-        more = len(self.faults) - FAULTS_TOLD
+        lines = [f"  {_describe_fault(fault)}" for fault in self.faults[:FAULTS_LISTED]]
+        more = len(self.faults) - FAULTS_LISTED
         return [*lines, f"  and {more} more faults"] if more > 0 else lines or ["  no faults"]
 
 
-def _told(fault: Fault) -> str:
+def _describe_fault(fault: Fault) -> str:
     """Describe a fault: "250 ms after the start: split n2 for 571 ms, n2 c2 | n1 n4 n3"."""
     text = f"{fault.at_ms} ms after the start: {fault.kind} {fault.host} for {fault.for_ms} ms"
     if fault.groups:
@@ -182,7 +182,7 @@ def _told(fault: Fault) -> str:
     return text + (f", {fault.amount_ms} ms" if fault.amount_ms else "") + ", hold" * fault.hold
 
 
-def _step_told(step: Step) -> str:
+def _describe_step(step: Step) -> str:
     """Describe an operator step: "after 812 ms join n6 n7"."""
     weight = f" to {step.weight}" if step.verb == "reweight" else ""
     return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}"
@@ -196,14 +196,14 @@ def _unusual(thing: Any) -> str:
     else:
         usual = {field.name: field.default for field in fields(thing)}
         there = {name: getattr(thing, name) for name in usual}
-    told = []
+    parts = []
     for name, value in there.items():
         if isinstance(value, dict):
-            told += [f"{what} {share}" for what, share in value.items() if share]
+            parts += [f"{what} {share}" for what, share in value.items() if share]
         elif name not in usual or usual[name] != value:
             shown = f"({_unusual(value)})" if hasattr(value, "_fields") else value
-            told.append(f"{name} {shown}")
-    return ", ".join(told) or "defaults"
+            parts.append(f"{name} {shown}")
+    return ", ".join(parts) or "defaults"
 
 
 def short(seed: int) -> Draw:

@@ -36,16 +36,16 @@ Line = tuple[int, str, list[str], str]  # time, sender, receivers, text
 
 def tell(world: World, key: bytes, last: int = 80) -> str:
     """Describe the last events for a full key before the first violation, oldest first."""
-    teller = _Teller(world, key)
-    lines = teller.lines()
+    timeline = _Timeline(world, key)
+    lines = timeline.lines()
     shown = lines[-last:]
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     name = groups.label(key)
-    when = f"at {teller.until_ms} ms" if teller.until_ms >= 0 else "at the end, at rest"
+    when = f"at {timeline.until_ms} ms" if timeline.until_ms >= 0 else "at the end, at rest"
     head = [f"The key {name} belongs to {listed(owners)}. The violation was detected {when}."]
     if len(lines) > len(shown):
         head.append(f"  ... {len(lines) - len(shown)} earlier events are left out ...")
-    return "\n".join([*head, *map(_laid_out, shown), *teller.broken(), *teller.end()])
+    return "\n".join([*head, *map(_laid_out, shown), *timeline.broken(), *timeline.end()])
 
 
 def _laid_out(line: Line) -> str:
@@ -54,7 +54,7 @@ def _laid_out(line: Line) -> str:
     return f"{now_ms:7}  {parties:16} {what}"
 
 
-class _Teller:
+class _Timeline:
     """Reads a world's log once, and keeps the events that concern one key."""
 
     def __init__(self, world: World, key: bytes) -> None:
@@ -91,8 +91,8 @@ class _Teller:
     def _say(self, now_ms: int, who: str, to: str, words: str) -> None:
         if not words:
             return
-        for at_ms, other, others, said in reversed(self._lines[-4:]):
-            if (at_ms, other, said) == (now_ms, who, words) and others and to not in others:
+        for at_ms, other, others, text in reversed(self._lines[-4:]):
+            if (at_ms, other, text) == (now_ms, who, words) and others and to not in others:
                 others.append(to)
                 return
         self._lines.append((now_ms, who, [to], words))
@@ -270,8 +270,8 @@ class _Teller:
     def _payload(self, payload: bytes) -> str:
         if payload[:1] == CRDT_TAG:
             return f"a {TYPES[decode(payload).kind]}"
-        said = payload[1:].split(b"\n", 1)[0].decode(errors="replace")
-        uid = self.world.payloads.get(payload, said)
+        label = payload[1:].split(b"\n", 1)[0].decode(errors="replace")
+        uid = self.world.payloads.get(payload, label)
         self._meet(uid)
         return uid
 
@@ -308,5 +308,5 @@ def _decoded(obj: bytes) -> dvv.Clock:
 
 def _levels(**levels: int) -> str:
     names = {m.QUORUM: "quorum", m.ALL: "all"}
-    said: Iterable[str] = [f"{k}={names.get(v, v)}" for k, v in levels.items() if v]
-    return f" with {', '.join(said)}" if said else ""
+    parts: Iterable[str] = [f"{k}={names.get(v, v)}" for k, v in levels.items() if v]
+    return f" with {', '.join(parts)}" if parts else ""

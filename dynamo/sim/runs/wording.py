@@ -104,19 +104,19 @@ class Names:
         """List the node that each actor letter belongs to."""
         if not self._letters:
             return []
-        said = [
+        entries = [
             f"{letter} is an actor of {self._nodes[actor]}"
             for actor, letter in self._letters.items()
             if actor in self._nodes
         ]
-        return [f"{NAMES}: {'; '.join(said)}."] if said else []
+        return [f"{NAMES}: {'; '.join(entries)}."] if entries else []
 
 
 def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
     """Describe the outcomes of these writes, as their clients know them."""
     if not writes:
         return []
-    said = {OK: "acknowledged", INFO: "outcome unknown", OPEN: "in flight"}
+    outcomes = {OK: "acknowledged", INFO: "outcome unknown", OPEN: "in flight"}
     lines = [KNOWN]
     for write in writes[-WRITES_MAX:]:
         history = world.oracle.of(write.key)
@@ -126,7 +126,7 @@ def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
             over = "what it had seen"
         ended = f" to {write.ended_ms}" if write.ended_ms != NEVER_MS else ""
         attempts = f", {write.attempts} attempts" if write.attempts > 1 else ""
-        how = said.get(write.status, "failed")
+        how = outcomes.get(write.status, "failed")
         lines.append(
             f"         {write.uid:16} {what} over {over or 'nothing'}, "
             f"{write.begun_ms}{ended} ms: {how}{attempts}"
