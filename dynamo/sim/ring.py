@@ -265,7 +265,7 @@ class Stage:
         self._raging = False
         network = Network(random.Random(f"{seed}/network"), CALM)
         self.world = _World(seed, self.nodes, config, network, Oracle(), check_rows_every=1 << 30)
-        self.world.judges = []  # judges check nodes, but here the application is under test
+        self.world.judges = []  # the application is under test, not the nodes
         self.world.logging = True
         copies = min(config.n, nodes)
         self._nemesis = Nemesis(self.world, False, w=min(config.w or quorum(copies), copies))

@@ -1,4 +1,4 @@
-"""The simulator's invariant checkers (judges), tested with hand-made violations.
+"""The simulator's invariant checkers, tested with hand-made violations.
 
 Tests write to a simulated disk directly, as a buggy node would, and the commit is checked.
 """
@@ -110,7 +110,7 @@ def test_put_overwritten_within_one_commit_keeps_its_own_dot(bench: Bench) -> No
     bench.write((A, 5, [value("a1")]))
     bench.write((A, 6, [value("a2")]))
     bench.store((A, 6, []), (B, 7, [value("b1")]))
-    dots = next(judge for judge in bench.world.judges if isinstance(judge, disks.Dots))
+    dots = next(checker for checker in bench.world.judges if isinstance(checker, disks.Dots))
     assert [list(dots.of(put_id(uid))) for uid in ("a1", "a2", "b1")] == [
         [(A, 5)],
         [(A, 6)],
@@ -357,8 +357,8 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
     assert node.exchange.schedule._in_flight
     verdict._drain(world)
     assert not node.exchange.schedule._in_flight
-    for judge in world.judges:
-        judge.at_rest()
+    for checker in world.judges:
+        checker.at_rest()
     assert bench.numbers() == []
 
 
@@ -366,7 +366,7 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
 
 
 class Asker:
-    """A client whose failed requests are submitted to the `Reach` judge."""
+    """A client whose failed requests are submitted to the availability checker."""
 
     def __init__(self, bench: Bench, tries: int = 3) -> None:
         self.world = bench.world
@@ -463,21 +463,21 @@ def test_row_of_an_unwritten_key_is_reported_at_rest(bench: Bench) -> None:
         name: {storage_key: encode_record(storage_key, dvv.encode([(A, 1, [])]))}
         for name in ("n1",)
     }
-    verdict._judge_rows(bench.world, rows)
+    verdict._check_rows(bench.world, rows)
     assert "I2" in bench.numbers()
 
 
 def test_corrupt_row_is_reported_at_rest(bench: Bench) -> None:
     rows = {name: {SKEY: b"12345678"} for name in bench.owners}
-    verdict._judge_rows(bench.world, rows)
+    verdict._check_rows(bench.world, rows)
     assert bench.numbers() == ["I14"] * 3
 
 
 def test_visible_expired_value_is_reported_at_rest(bench: Bench) -> None:
     ends = {"a1": 500}
-    verdict._judge_age(bench.world, KEY, ["a1", "a2"], ends, "n1", 499)
+    verdict._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 499)
     assert bench.numbers() == []
-    verdict._judge_age(bench.world, KEY, ["a1", "a2"], ends, "n1", 500)
+    verdict._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 500)
     assert bench.numbers() == ["I3"]
 
 
@@ -495,9 +495,9 @@ def test_unsynced_data_does_not_count_for_a_durable_put(bench: Bench) -> None:
 
 def test_module_docstring_lists_every_judge_and_its_invariants() -> None:
     text = disks.__doc__ or ""
-    for judge in disks.JUDGES:
-        assert judge.__name__ in text
-        for number in judge.numbers:
+    for checker in disks.CHECKERS:
+        assert checker.__name__ in text
+        for number in checker.numbers:
             assert number in text
 
 
@@ -536,8 +536,8 @@ def last_writes() -> tuple[Oracle, Lasting, bytes]:
     ],
 )
 def test_winner_must_be_a_single_unsuperseded_write(answers: list[str], numbers: list[str]):
-    oracle, judge, key = last_writes()
-    judge.judge(
+    oracle, checker, key = last_writes()
+    checker.judge(
         key,
         [(f"n{i}", [(5, b"\0" + uid.encode()) for uid in uids]) for i, uids in enumerate(answers)],
     )
@@ -545,24 +545,24 @@ def test_winner_must_be_a_single_unsuperseded_write(answers: list[str], numbers:
 
 
 def test_strict_read_of_a_superseded_winner_is_reported():
-    oracle, judge, key = last_writes()
+    oracle, checker, key = last_writes()
     old = [(5, b"\0a")]
-    judge.read(key, old, 305, strict=True)
-    judge.read(key, old, 320, strict=False)
+    checker.read(key, old, 305, strict=True)
+    checker.read(key, old, 320, strict=False)
     assert oracle.violations == []
-    judge.read(key, old, 320, strict=True)
+    checker.read(key, old, 320, strict=True)
     assert [violation.number for violation in oracle.violations] == ["I4"]
 
 
 def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties() -> None:
     world = Bench().world
-    judge = lasting.lasting_of(world)
-    assert judge.excuses(world.now_ms)  # the properties are not set yet
+    checker = lasting.lasting_of(world)
+    assert checker.excuses(world.now_ms)  # the properties are not set yet
     lasting.establish(world)
     world.run_until(world.now_ms + 1)
-    assert not judge.excuses(world.now_ms)
+    assert not checker.excuses(world.now_ms)
     del world.hosts["n2"].node.cluster.properties[lasting.BUCKET.hex()]
-    assert judge.excuses(world.now_ms)
+    assert checker.excuses(world.now_ms)
 
 
 def test_tell_committed_reports_a_batch_to_the_judges() -> None:

@@ -1,6 +1,6 @@
 """Simulator tools: parallel campaigns, replay, shrinking and regression files.
 
-Most tests use a fake judge or an injected bug, because correct code gives these tools nothing to
+Most tests use fake results or an injected bug, because correct code gives these tools nothing to
 report.
 """
 
@@ -23,7 +23,7 @@ import pytest
 from dynamo.cli.main import main
 from dynamo.sim import bugs
 from dynamo.sim.campaigns.farm import Farm
-from dynamo.sim.campaigns.hunt import JUDGED, Hunt
+from dynamo.sim.campaigns.hunt import INVARIANTS, Hunt
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.campaigns.lines import Lines, ranges
 from dynamo.sim.campaigns.tally import SOMETIMES_FROM, Tally
@@ -120,12 +120,12 @@ def test_regression_file_can_expect_a_pass_or_a_violation() -> None:
 # --- Shrinking ------------------------------------------------------------------------------------
 
 
-def shrunk(shrinker: Shrinker, judge: Callable[[Draw], Trial], tries: int = 3_000) -> Draw:
+def shrunk(shrinker: Shrinker, run_trial: Callable[[Draw], Trial], tries: int = 3_000) -> Draw:
     steps = shrinker.steps()
     try:
         candidate = next(steps)
         for _ in range(tries):
-            candidate = steps.send(judge(candidate))
+            candidate = steps.send(run_trial(candidate))
     except StopIteration:
         pass
     return shrinker.best
@@ -149,7 +149,7 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
     drawn = a_large_draw()
     guilty = faults_of(drawn)[4]
 
-    def judge(candidate: Draw) -> Trial:
+    def run_trial(candidate: Draw) -> Trial:
         breaks = (
             candidate.habits[2] is not None
             and candidate.load_ms >= 700
@@ -159,7 +159,7 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
         return Trial(("I3",) if breaks else (), weigh(candidate))
 
     first = replace(drawn, faults=faults_of(drawn))
-    best = shrunk(Shrinker(drawn, "I3", Trial(("I3",), weigh(first))), judge)
+    best = shrunk(Shrinker(drawn, "I3", Trial(("I3",), weigh(first))), run_trial)
     assert [i for i, habit in enumerate(best.habits) if habit is not None] == [2]
     assert [fault.kind for fault in best.faults or ()] == [guilty.kind]
     assert 700 <= best.load_ms < 800
@@ -173,33 +173,33 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
 def test_shrinking_rejects_candidates_that_violate_another_invariant() -> None:
     drawn = short(4)
 
-    def judge(candidate: Draw) -> Trial:
+    def run_trial(candidate: Draw) -> Trial:
         return Trial(("I9",), 1)
 
     shrinker = Shrinker(drawn, "I1", Trial(("I1",), 100))
-    assert shrunk(shrinker, judge) == drawn
+    assert shrunk(shrinker, run_trial) == drawn
     assert shrinker.tried > 20
 
 
 def test_shrinking_stopped_early_keeps_its_progress() -> None:
-    def judge(candidate: Draw) -> Trial:
+    def run_trial(candidate: Draw) -> Trial:
         return Trial(("I1",), weigh(candidate))
 
     drawn = a_large_draw()
     shrinker = Shrinker(drawn, "I1", Trial(("I1",), weigh(drawn)))
-    shrunk(shrinker, judge, tries=4)
+    shrunk(shrinker, run_trial, tries=4)
     assert 0 < shrinker.share < 0.9
 
 
 def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -> None:
-    def judge(candidate: Draw) -> Trial:
+    def run_trial(candidate: Draw) -> Trial:
         outcome = performed(Job(1, plant=MISTAKE, draw=candidate, story=False))
         return Trial(tuple(outcome.numbers), outcome.events, outcome.broke_ms)
 
     drawn = short(54)
-    first = judge(drawn)
+    first = run_trial(drawn)
     shrinker = Shrinker(drawn, first.numbers[0], first)
-    best = shrunk(shrinker, judge, tries=150)
+    best = shrunk(shrinker, run_trial, tries=150)
     assert shrinker.share <= 0.1
     again = performed(Job(1, plant=MISTAKE, draw=best))
     assert shrinker.number in again.numbers
@@ -564,7 +564,7 @@ def test_list_of_judged_invariants_matches_the_source() -> None:
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
     texts = [file.read_text("utf-8") for file in files if file.stem != "hunt"]
     in_source = {number for text in texts for number in re.findall(r'"([IDL]\d+)"', text)}
-    assert in_source == set(JUDGED)
+    assert in_source == set(INVARIANTS)
 
 
 def test_coverage_counts_only_lines_inside_functions() -> None:

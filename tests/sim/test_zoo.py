@@ -28,7 +28,7 @@ import dynamo.storage
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.sim import bugs, run
 from dynamo.sim.bugs import needs
-from dynamo.sim.campaigns.hunt import JUDGED, Hunt
+from dynamo.sim.campaigns.hunt import INVARIANTS, Hunt
 from dynamo.sim.runs.profiles import PROFILES, short
 
 # A test may wait for a pool that is still working on earlier bugs.
@@ -101,7 +101,7 @@ def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
 def test_every_judged_invariant_is_the_first_to_catch_some_bug(
     sightings: dict[str, Future[str]],
 ) -> None:
-    assert {*JUDGED, "N0"} <= {sightings[name].result() for name in USUAL}
+    assert {*INVARIANTS, "N0"} <= {sightings[name].result() for name in USUAL}
 
 
 # --- Injected bugs are removed --------------------------------------------------------------------

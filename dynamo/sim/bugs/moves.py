@@ -190,12 +190,12 @@ def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
-    def judge(self: SyncStatus, partition: int, before: Ownership, ownership: Ownership) -> None:
+    def follow(self: SyncStatus, partition: int, before: Ownership, ownership: Ownership) -> None:
         real(self, partition, before, ownership)
         if paxos.gaining(ownership) == self._me:
             self._replica.identity.set_synced(partition, True)
 
-    patcher.set(SyncStatus, "follow", judge)
+    patcher.set(SyncStatus, "follow", follow)
 
 
 # --- Rows left behind -----------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from dynamo.sim.campaigns.jobs import Job, Outcome
 
 # The invariants that runs check. Each must be the first to report some injected bug, because a
 # check that never does so may be unable to fail.
-JUDGED = (
+INVARIANTS = (
     "I1",
     "I2",
     "I3",
@@ -125,7 +125,7 @@ class Hunt:
     @property
     def idle(self) -> list[str]:
         """The invariants that never reported a bug first. Empty unless the whole zoo ran."""
-        return [number for number in JUDGED if number not in self.first_by and not self.names]
+        return [number for number in INVARIANTS if number not in self.first_by and not self.names]
 
     @property
     def clean(self) -> bool:

@@ -1,5 +1,5 @@
 """The invariants of the ring and their checkers.
 
 Start with `oracle`, which checks the client history and lists all invariants by id. Internal state
-is checked by judges: `checker` defines their interface, and `disks` has most of them.
+has its own checkers: `checker` defines their interface, and `disks` has most of them.
 """

@@ -31,7 +31,7 @@ class Acks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
-        self._dots: Dots | None = None  # the judge that knows each put's dots
+        self._dots: Dots | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:

@@ -1,4 +1,4 @@
-"""The base class of invariant checkers (judges), and the dispatcher that notifies them."""
+"""The base class of invariant checkers, and the dispatcher that notifies them."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Checker:
         """Called when a fault has made a disk lose data."""
 
     def is_idle(self) -> bool:
-        """Return whether everything that this judge is waiting for has finished."""
+        """Return whether everything that this checker is waiting for has finished."""
         return True
 
     def at_rest(self) -> None:
@@ -71,19 +71,19 @@ class Checker:
 
 
 class Watched:
-    """Dispatches the events of a world to its judges.
+    """Dispatches the events of a world to its checkers.
 
-    Each kind of event occurs thousands of times in a run and most judges handle only one kind, so
-    an event is passed only to the judges that override its method.
+    Each kind of event occurs thousands of times in a run and most checkers handle only one kind, so
+    an event is passed only to the checkers that override its method.
     """
 
-    def __init__(self, judges: list[Checker]) -> None:
-        self.judges = judges
+    def __init__(self, checkers: list[Checker]) -> None:
+        self.checkers = checkers
         # Bit mask of spaces -> listeners.
         self._on_commit: dict[int, list[Callable[..., None]]] = {}
-        self._on_drafts = _listeners(judges, "drafted")
-        self.on_step = _listeners(judges, "stepped")
-        self.on_answer = _listeners(judges, "answered")
+        self._on_drafts = _listeners(checkers, "drafted")
+        self.on_step = _listeners(checkers, "stepped")
+        self.on_answer = _listeners(checkers, "answered")
 
     def dispatch_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Dispatch a host's write batch. `kept` says whether it was committed."""
@@ -102,17 +102,19 @@ class Watched:
         listeners = self._on_commit.get(touched)
         if listeners is None:
             listeners = self._on_commit[touched] = [
-                judge.committed
-                for judge in self.judges
-                if any(touched >> space & 1 for space in judge.spaces)
+                checker.committed
+                for checker in self.checkers
+                if any(touched >> space & 1 for space in checker.spaces)
             ]
         for committed in listeners:
             committed(host, first)
 
 
-def _listeners(judges: Iterable[Checker], method: str) -> list[Callable[..., None]]:
-    """Return this method of every judge that overrides it."""
+def _listeners(checkers: Iterable[Checker], method: str) -> list[Callable[..., None]]:
+    """Return this method of every checker that overrides it."""
     default = getattr(Checker, method)
     return [
-        getattr(judge, method) for judge in judges if getattr(type(judge), method) is not default
+        getattr(checker, method)
+        for checker in checkers
+        if getattr(type(checker), method) is not default
     ]

@@ -1,8 +1,8 @@
 """Invariant checkers for disks and internal node state.
 
-The oracle checks what clients observe. Judges check each disk commit, the nodes' tables after
-steps, and the converged ring. To add one, list its class in `JUDGES`. Invariant ids are defined in
-`oracle`.
+The oracle checks what clients observe. These classes check each commit, the nodes' tables after
+steps, and the converged ring. To add one, list its class in `CHECKERS`. Invariant ids are defined
+in `oracle`.
 
     Dots       D1 I2 I14   every committed value was written by a client and has a unique dot
     Rows       I1 I3       a row never vanishes or resurrects a superseded value
@@ -155,7 +155,7 @@ class Dots(Checker):
                 if len(self._known) >= CLOCKS_MAX:
                     self._known.clear()
                 self._known[obj] = None
-                self._judge(host, storage_key, clock_of(obj))
+                self._check(host, storage_key, clock_of(obj))
 
     def drafted(self, drafts: Drafts) -> None:
         for space, record in drafts:
@@ -173,7 +173,7 @@ class Dots(Checker):
         if len(known) > 1:
             self._note_again(put_id)
 
-    def _judge(self, host: Host, storage_key: bytes, clock: dvv.Clock) -> None:
+    def _check(self, host: Host, storage_key: bytes, clock: dvv.Clock) -> None:
         for actor, n, values in clock:
             if not values:
                 continue
@@ -188,7 +188,7 @@ class Dots(Checker):
                         f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
                         f"{host.name}, and was {self._named(first)} before: one dot, two writes",
                     )
-                self._judge_value(host, storage_key, value)
+                self._check_value(host, storage_key, value)
 
     def _note_again(self, put_id: bytes) -> None:
         """Record that a put has a second dot.
@@ -209,7 +209,7 @@ class Dots(Checker):
     def _named(self, put_id: bytes) -> str:
         return self.world.uids.get(put_id, put_id.hex())
 
-    def _judge_value(self, host: Host, storage_key: bytes, value: dvv.Value) -> None:
+    def _check_value(self, host: Host, storage_key: bytes, value: dvv.Value) -> None:
         oracle, key = self.oracle, full_key_of(storage_key)
         uid = self._named(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
@@ -378,7 +378,7 @@ class Hints(Checker):
                 if gone and not _set_aside(first, storage_key):
                     own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
                     if obj or own:
-                        self._judge(host, storage_key, gone, obj or own[CHECKSUM_BYTES:])
+                        self._check(host, storage_key, gone, obj or own[CHECKSUM_BYTES:])
             if not (gone and left):  # it was written, not just delivered to some of its targets
                 self._rows.pop((host.name, storage_key), None)
             if now != obj:
@@ -386,7 +386,7 @@ class Hints(Checker):
         if touched and host.node is not None:
             self._balance(host.name, host.node)
 
-    def _judge(self, host: Host, storage_key: bytes, gone: list[str], owed: bytes) -> None:
+    def _check(self, host: Host, storage_key: bytes, gone: list[str], owed: bytes) -> None:
         since_ms = self._since_ms.get((host.name, storage_key), 0)
         for hint_target in gone:
             target = self.world.hosts[hint_target]
@@ -545,7 +545,7 @@ class Bounds(Checker):
         return {what: count for what, count in left.items() if count}
 
 
-JUDGES: tuple[type[Checker], ...] = (
+CHECKERS: tuple[type[Checker], ...] = (
     Dots,
     Rows,
     Hints,

@@ -81,7 +81,7 @@ class Lasting(Checker):
         where = f"in a read from {begun_ms} to {self.world.now_ms}"
         uids = self.oracle.payloads(key, values, where)
         if not self.excuses(begun_ms):
-            self._judge(key, uids, sure, where)
+            self._check(key, uids, sure, where)
         return self.oracle.shown(key, uids, self.world.now_ms)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
@@ -94,7 +94,7 @@ class Lasting(Checker):
         views: dict[str, list[str]] = {}
         for node, values in answers:
             views[node] = oracle.payloads(key, values, f"to {node} at rest")
-            self._judge(key, views[node], sure, f"at rest, to {node}")
+            self._check(key, views[node], sure, f"at rest, to {node}")
             oracle.shown(key, views[node], self.world.now_ms)
         uids = dict.fromkeys(uid for view in views.values() for uid in view)
         # As elsewhere, some nodes know a put's second dot to be superseded and hide it, and a value
@@ -103,7 +103,7 @@ class Lasting(Checker):
         if len(dict.fromkeys(map(tuple, views.values()))) > 1 and not excused:
             oracle.accuse("I5", key, f"nodes do not agree on the last write: {views}")
 
-    def _judge(
+    def _check(
         self, key: bytes, uids: Sequence[str], sure: Callable[[Write], bool], where: str
     ) -> None:
         oracle = self.oracle
@@ -128,5 +128,5 @@ class Lasting(Checker):
 
 
 def lasting_of(world: World) -> Lasting:
-    """Return a world's last-write-wins judge."""
-    return next(judge for judge in world.judges if isinstance(judge, Lasting))
+    """Return a world's last-write-wins checker."""
+    return next(checker for checker in world.judges if isinstance(checker, Lasting))

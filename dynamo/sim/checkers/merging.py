@@ -113,7 +113,7 @@ class Merging(Checker):
                     "I7", key, f"the counter is {value} {where}; expected {low} to {high}"
                 )
         else:
-            self._judge_elements(key, value, updates, sure, where)
+            self._check_elements(key, value, updates, sure, where)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
@@ -131,11 +131,11 @@ class Merging(Checker):
         for node, value in answers:
             where = f"at rest, to {node}"
             if kind_of(key) == cv.COUNTER:
-                self._judge_sum(key, value, updates, sure, where)
+                self._check_sum(key, value, updates, sure, where)
             else:
-                self._judge_elements(key, value, updates, sure, where)
+                self._check_elements(key, value, updates, sure, where)
 
-    def _judge_sum(
+    def _check_sum(
         self,
         key: bytes,
         value: int,
@@ -158,7 +158,7 @@ class Merging(Checker):
                 f"any subset of {open_}",
             )
 
-    def _judge_elements(
+    def _check_elements(
         self,
         key: bytes,
         value: Any,
@@ -193,5 +193,5 @@ class Merging(Checker):
 
 
 def merging_of(world: World) -> Merging:
-    """Return a world's CRDT judge."""
-    return next(judge for judge in world.judges if isinstance(judge, Merging))
+    """Return a world's CRDT checker."""
+    return next(checker for checker in world.judges if isinstance(checker, Merging))

@@ -245,7 +245,7 @@ class Oracle:
         known = [self._known(key, uid, now_ms) for uid in uids]
         writes = [write for write in known if write is not None]
         if len(writes) > 1:
-            self._judge_siblings(key, writes, now_ms, few)
+            self._check_siblings(key, writes, now_ms, few)
         return bits_of(writes)
 
     def payloads(self, key: bytes, values: Iterable[tuple[int, bytes]], where: str) -> list[str]:
@@ -280,7 +280,7 @@ class Oracle:
         self._shown.setdefault(uid, now_ms)
         return write
 
-    def _judge_siblings(self, key: bytes, writes: list[Write], now_ms: int, few: bool) -> None:
+    def _check_siblings(self, key: bytes, writes: list[Write], now_ms: int, few: bool) -> None:
         bits = 0
         for write in writes:
             if bits & write.bit:
@@ -332,9 +332,9 @@ class Oracle:
         for uid in uids:
             returned = self.writes.get(uid)  # a phantom has already been reported
             if returned is not None and returned.bit & history.strictly_past:
-                self._judge_stale(history, returned, begun_ms, now_ms)
+                self._check_stale(history, returned, begun_ms, now_ms)
 
-    def _judge_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
+    def _check_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
         for later in history.of(history.strict):
             if write.bit & later.past and later.ended_ms < begun_ms:
                 self._came_back(

@@ -65,9 +65,9 @@ class Registers(Checker):
         if key[0] == "r":
             if new.phase == DONE and before is not None and _alone(host, old.current):
                 self._switched(host, int(key[2:]), new.ver, old.current, new.current)
-            self._judge_register(host, int(key[2:]), new)
+            self._check_register(host, int(key[2:]), new)
 
-    def _judge_register(self, host: Host, partition: int, ownership: Ownership) -> None:
+    def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         config = self.world.config
         for names in (ownership.current, ownership.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:

@@ -1,7 +1,7 @@
 """Writes to ordered groups, runs the production range read, and checks its result (I18).
 
 A range returns keys in order, within its bounds and up to its limit. Every key that it passed over
-is judged as a quorum read that found nothing, and every key that it returned as one that found
+is checked as a quorum read that found nothing, and every key that it returned as one that found
 those values. A result below the limit has passed over the whole range.
 """
 

@@ -148,21 +148,21 @@ def fill(client: Client) -> Lane:
 def last(client: Client) -> Lane:
     key = ring.full_key(lasting.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
     levels, known = _levels(client), None
-    judge = lasting.lasting_of(client.world)
-    judge.look()
+    checker = lasting.lasting_of(client.world)
+    checker.look()
     mode = client.rng.choice((m.AUTO, m.AUTO, m.BLIND, m.CAUSAL))
     if mode == m.CAUSAL:
         op = client.reading(key, levels, m.SLOPPY)
         yield [op]
         if op.response is None:
             return
-        seen = judge.read(key, op.response.values, op.started_ms, levels.pr != 0)
+        seen = checker.read(key, op.response.values, op.started_ms, levels.pr != 0)
         if client.rng.random() < 0.5:
             return
         known = Known(op.response.context, seen, [])
     delete = client.rng.random() < 0.1
-    judge.look()
+    checker.look()
     begun_ms = client.world.now_ms
     put = yield from client.put(key, known, mode, delete=delete, levels=levels)
-    if put.conflict and not judge.excuses(begun_ms):
+    if put.conflict and not checker.excuses(begun_ms):
         client.oracle.accuse("I4", key, f"{put.write} got a conflict in a last-write-wins bucket")

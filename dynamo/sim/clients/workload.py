@@ -246,7 +246,7 @@ class Client(Caller):
         oracle, now_ms = self.oracle, self.world.now_ms
         self._serial += 1
         self.pace.begun += op.batch_entry is None
-        op.pin = op.pin or self.habit.via  # where the engine sends it, for the judges
+        op.pin = op.pin or self.habit.via  # where the engine sends it, for the checkers
         number = (self.name, self._serial)
         oracle.begin(number, op, op.deadline_ms)
 

@@ -100,10 +100,10 @@ class Clones:
     def _check_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Check only that a clone stores values that were put, under its own dots."""
         first, drafts = sorted_out(changes)
-        for judge in self._world.judges:
-            if judge.judges_clones:
-                judge.drafted(drafts)
-                judge.committed(host, first)
+        for checker in self._world.judges:
+            if checker.judges_clones:
+                checker.drafted(drafts)
+                checker.committed(host, first)
 
     def _check_aside(self, host: Host, node: Node) -> None:
         """Check that a process that yielded lists the acknowledged writes that only it has."""

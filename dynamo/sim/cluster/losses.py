@@ -27,8 +27,8 @@ class Losses:
         host = self._world.hosts[name]
         host.lost_ms = self._world.changed_ms = self._world.now_ms
         self._world.oracle.note_loss(self._world.now_ms)
-        for judge in self._world.judges:
-            judge.lost(host)
+        for checker in self._world.judges:
+            checker.lost(host)
 
     def wipe(self, name: str) -> None:
         self._world.kill(name)

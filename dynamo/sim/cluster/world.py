@@ -32,7 +32,7 @@ from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import Acks
 from dynamo.sim.checkers.checker import Checker, Watched
-from dynamo.sim.checkers.disks import JUDGES, Broken, note_broken
+from dynamo.sim.checkers.disks import CHECKERS, Broken, note_broken
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.checkers.trace import Trace
@@ -116,7 +116,7 @@ class World:
         self.acks = Acks(self)
         self.watch_put = self.acks.watch
         self._before_answer = self.acks.before_answer
-        self.judges = [judge(self) for judge in JUDGES]
+        self.judges = [checker(self) for checker in CHECKERS]
         self._encode_frames = encode
         self._split = split
         self._notice_lost = notice_lost
@@ -295,8 +295,8 @@ class World:
         host.paused = False
         self.record("start", name)
         self.note_change()
-        for judge in self.judges:
-            judge.started(host)
+        for checker in self.judges:
+            checker.started(host)
         self._wants_turn(host, self.now_ms)
         self.tell_clients(name, True)
 
@@ -587,12 +587,12 @@ class World:
         """Kill the node and roll its disk back. With `told`, it sees an unclean shutdown."""
         self._losses.take_back(name, snapshot, told)
 
-    # --- judges -----------------------------------------------------------------------------------
+    # --- checkers ---------------------------------------------------------------------------------
 
     @property
     def judges(self) -> list[Checker]:
         """The invariant checkers that observe this world. Assign a list to replace them."""
-        return self._watched.judges
+        return self._watched.checkers
 
     @judges.setter
     def judges(self, judges: list[Checker]) -> None:
@@ -601,11 +601,11 @@ class World:
         self.on_answer = self._watched.on_answer
 
     def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
-        """Report a write batch to the judges. `kept` says whether it was committed."""
+        """Report a write batch to the checkers. `kept` says whether it was committed."""
         self._watched.dispatch_batch(host, changes, kept)
 
     def tell_committed(self, host: Host, changes: list[Change]) -> None:
-        """Report a committed write batch to the judges."""
+        """Report a committed write batch to the checkers."""
         self.tell_batch(host, changes, kept=True)
 
     # --- the ring as a whole ----------------------------------------------------------------------

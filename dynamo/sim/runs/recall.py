@@ -1,6 +1,6 @@
 """Memoizes pure functions of the core during a run.
 
-All nodes and judges share one process, and would otherwise hash the same key and decode the same
+All nodes and checkers share one process, and would otherwise hash the same key and decode the same
 object about ten times per write. Caching does not change the results, provided that callers never
 mutate them.
 """

@@ -113,7 +113,7 @@ def run(
             observers = _load(drawn, world, forced, clients)
             rested_ms = _rest(drawn, world)
             observers.judge()
-            verdict.judge(world, lambda: _rest(drawn, world), drawn.rest_ms)
+            verdict.check_all(world, lambda: _rest(drawn, world), drawn.rest_ms)
         except Enough:
             pass
         except Exception as error:  # an exception from a node or client is a violation too

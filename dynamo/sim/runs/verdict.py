@@ -45,7 +45,7 @@ CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
 Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record
 
 
-def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> None:
+def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> None:
     """Run the final checks on a converged world.
 
     Reads can uncover corruption, so `rest` waits for convergence again afterwards. Reads of all
@@ -66,8 +66,8 @@ def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> N
     after = _ring_times(world, began_ms)
     ring_ms = {name: min(at_ms, after.get(name, at_ms)) for name, at_ms in before.items()}
     for key in keys:
-        _judge_key(world, key, readers, rows, dead_at, ring_ms)
-    _judge_rows(world, rows)
+        _check_key(world, key, readers, rows, dead_at, ring_ms)
+    _check_rows(world, rows)
     oracle.hints_at_rest(
         {
             name: sum(host.node.hints.counts().values())
@@ -77,13 +77,13 @@ def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> N
     )
     _drain(world)
     _inspect(world, keys)
-    _judge_clocks(world)
+    _check_clocks(world)
     for each in world.judges:
         each.at_rest()
     meddle(world, INSPECT_MS)
 
 
-def _judge_clocks(world: World) -> None:
+def _check_clocks(world: World) -> None:
     """Check that all nodes have the same ring time, the median of their wall clocks (L3)."""
     hosts = [
         host
@@ -171,7 +171,7 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
     return list(readers.values())
 
 
-def _judge_key(
+def _check_key(
     world: World,
     key: bytes,
     readers: list[Reader],
@@ -217,7 +217,7 @@ def _judge_key(
         answer = reader.answers[key]
         uids = views[reader.name] = oracle.payloads(key, answer, f"to {reader.name} at rest")
         if reader.node in owners:
-            _judge_age(world, key, uids, ends, reader.node, ring_ms[reader.node] - CLOCKS_OFF_MS)
+            _check_expiry(world, key, uids, ends, reader.node, ring_ms[reader.node] - CLOCKS_OFF_MS)
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
                 set_elements.update(dict.fromkeys(elements(payload)))
@@ -237,7 +237,7 @@ def _dead(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
     }
 
 
-def _judge_age(
+def _check_expiry(
     world: World, key: bytes, uids: list[str], ends: dict[str, int], node: str, ring_ms: int
 ) -> None:
     for uid in uids:
@@ -247,7 +247,7 @@ def _judge_age(
             )
 
 
-def _judge_rows(world: World, rows: Rows) -> None:
+def _check_rows(world: World, rows: Rows) -> None:
     oracle = world.oracle
     known = dict.fromkeys(oracle.keys())
     strays: dict[str, list[bytes]] = {}
