@@ -14,7 +14,7 @@ from typing import Any, cast
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.history import OK, Seen, Violation, Write
-from dynamo.sim.checkers.merging import BUCKET, PREFIX, Change, Merging
+from dynamo.sim.checkers.merging import BUCKET, PREFIX, CrdtChecker, CrdtUpdate
 from dynamo.sim.checkers.oracle import Oracle
 
 from .history import ALONE, DAMAGED, DELETE, GET, LOYAL, PUT, UPDATE, Call, Loss, Step, View
@@ -33,7 +33,7 @@ class Verdict:
         self.oracle = Oracle()
         self.counts: Counter[str] = Counter()
         self._world = SimpleNamespace(oracle=self.oracle, now_ms=0)
-        self._merging = Merging(cast(Any, self._world))
+        self._merging = CrdtChecker(cast(Any, self._world))
         self._last: dict[str, str] = {}  # single-writer key -> its last write, if acknowledged
         self._seen: dict[tuple[str, str], Seen] = {}  # user and key -> what a session has seen
 
@@ -143,7 +143,9 @@ class Verdict:
             covers = (seen or 0) & ~write.bit
             oracle.further(write, covers, met, again, UNREAD if step.unread else 0)
         if update:
-            self._merging.note(key, Change(write, call.amount, call.element, lambda: step.twice))
+            self._merging.note(
+                key, CrdtUpdate(write, call.amount, call.element, lambda: step.twice)
+            )
 
     def _on_written(self, call: Call, step: Step) -> None:
         self.counts[step.status] += 1

@@ -19,7 +19,7 @@ from dynamo.core.values.records import encode_record
 from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
 from dynamo.sim.checkers import disks, lasting
 from dynamo.sim.checkers.checker import Changes, Checker
-from dynamo.sim.checkers.lasting import Lasting
+from dynamo.sim.checkers.lasting import LwwChecker
 from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
@@ -110,7 +110,7 @@ def test_put_overwritten_within_one_commit_keeps_its_own_dot(bench: Bench) -> No
     bench.write((A, 5, [value("a1")]))
     bench.write((A, 6, [value("a2")]))
     bench.store((A, 6, []), (B, 7, [value("b1")]))
-    dots = next(checker for checker in bench.world.judges if isinstance(checker, disks.Dots))
+    dots = next(checker for checker in bench.world.judges if isinstance(checker, disks.DotChecker))
     assert [list(dots.of(put_id(uid))) for uid in ("a1", "a2", "b1")] == [
         [(A, 5)],
         [(A, 6)],
@@ -290,7 +290,7 @@ def test_hint_counter_mismatch_is_reported(bench: Bench) -> None:
     assert bench.numbers() == ["I9"]
 
 
-# --- Counters, Bounds -----------------------------------------------------------------------------
+# --- Boot counters and limits ---------------------------------------------------------------------
 
 
 def test_boot_counter_going_backwards_is_reported(bench: Bench) -> None:
@@ -321,7 +321,7 @@ def test_wiped_store_may_restart_its_boot_counter(bench: Bench) -> None:
 def test_collection_beyond_its_limit_is_reported(bench: Bench) -> None:
     host = bench.world.hosts["n1"]
     assert host.node is not None
-    bounds = disks.Bounds(bench.world)
+    bounds = disks.LimitChecker(bench.world)
     bounds.stepped(host, host.node)
     assert bench.numbers() == []
     host.node.events += [("up", "n2")] * 2_000
@@ -330,7 +330,7 @@ def test_collection_beyond_its_limit_is_reported(bench: Bench) -> None:
 
 
 def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
-    bounds = disks.Bounds(bench.world)
+    bounds = disks.LimitChecker(bench.world)
     bench.world.run_until(3_000)
     bounds.at_rest()
     assert bench.numbers() == []
@@ -362,7 +362,7 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
     assert bench.numbers() == []
 
 
-# --- Availability (Reach) -------------------------------------------------------------------------
+# --- Availability ---------------------------------------------------------------------------------
 
 
 class Asker:
@@ -372,7 +372,7 @@ class Asker:
         self.world = bench.world
         self.client = Caller("c0", self.world, random.Random(2))
         self.tries = tries
-        self.reach = next(j for j in self.world.judges if type(j).__name__ == "Reach")
+        self.reach = next(j for j in self.world.judges if type(j).__name__ == "AvailabilityChecker")
         self.world.at(self.world.now_ms + 1, self._warm_up)
         self.world.run_until(self.world.now_ms + 2_000)
 
@@ -512,7 +512,7 @@ def test_rare_states_are_unique_and_described() -> None:
 # --- Last write wins ------------------------------------------------------------------------------
 
 
-def last_writes() -> tuple[Oracle, Lasting, bytes]:
+def last_writes() -> tuple[Oracle, LwwChecker, bytes]:
     """Acknowledge concurrent writes a and b, then c from a client that had seen a."""
     world = Bench().world
     key = lasting.PREFIX + b"k"
@@ -520,7 +520,7 @@ def last_writes() -> tuple[Oracle, Lasting, bytes]:
         write = world.oracle.begin_write(key, uid, seen, 300)
         write.payload = b"\0" + uid.encode()
         world.oracle.end_write(write, OK, 310, strict=True)
-    return world.oracle, lasting.lasting_of(world), key
+    return world.oracle, lasting.lww_checker(world), key
 
 
 @pytest.mark.parametrize(
@@ -556,7 +556,7 @@ def test_strict_read_of_a_superseded_winner_is_reported():
 
 def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties() -> None:
     world = Bench().world
-    checker = lasting.lasting_of(world)
+    checker = lasting.lww_checker(world)
     assert checker.excuses(world.now_ms)  # the properties are not set yet
     lasting.establish(world)
     world.run_until(world.now_ms + 1)

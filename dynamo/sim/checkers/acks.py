@@ -17,7 +17,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
-from dynamo.sim.checkers.disks import Dots, clock_of
+from dynamo.sim.checkers.disks import DotChecker, clock_of
 from dynamo.sim.checkers.oracle import OK, Write
 from dynamo.sim.hardware.machine import Disk
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World
 
 
-class Acks:
+class AckChecker:
     """Tracks in-flight puts and checks their acknowledgements."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
-        self._dots: Dots | None = None  # the checker that knows each put's dots
+        self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
@@ -118,5 +118,5 @@ class Acks:
 
     def _dots_of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
         if self._dots is None:
-            self._dots = next(x for x in self._world.judges if isinstance(x, Dots))
+            self._dots = next(x for x in self._world.judges if isinstance(x, DotChecker))
         return self._dots.of(put_id)

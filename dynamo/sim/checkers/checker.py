@@ -70,7 +70,7 @@ class Checker:
         """Called when all faults have ended and the ring has converged."""
 
 
-class Watched:
+class CheckerDispatcher:
     """Dispatches the events of a world to its checkers.
 
     Each kind of event occurs thousands of times in a run and most checkers handle only one kind, so

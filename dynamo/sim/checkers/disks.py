@@ -4,15 +4,15 @@ The oracle checks what clients observe. These classes check each commit, the nod
 steps, and the converged ring. To add one, list its class in `CHECKERS`. Invariant ids are defined
 in `oracle`.
 
-    Dots       D1 I2 I14   every committed value was written by a client and has a unique dot
-    Rows       I1 I3       a row never vanishes or resurrects a superseded value
-    Hints      I9          a hint is deleted only once its target has the data; counts add up
-    Counters   I11         a store's boot counter increases
-    Bounds     I15         every table is within its limit, and empty when idle
-    Reach      I13         see `reach`
-    Registers  I10 I11     see `ownership`
-    Merging    I7 I8       see `merging`
-    Lasting    I1 I4 I5    see `lasting`
+    DotChecker           D1 I2 I14  every committed value comes from a client and has a unique dot
+    RowChecker           I1 I3      a row never vanishes or resurrects a superseded value
+    HintChecker          I9         a hint is kept until its target has the data; counts add up
+    BootChecker          I11        a store's boot counter increases
+    LimitChecker         I15        every table is within its limit, and empty when idle
+    AvailabilityChecker  I13        see `reach`
+    OwnershipChecker     I10 I11    see `ownership`
+    CrdtChecker          I7 I8      see `merging`
+    LwwChecker           I1 I4 I5   see `lasting`
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
-from dynamo.sim.checkers.lasting import Lasting
-from dynamo.sim.checkers.merging import Merging
-from dynamo.sim.checkers.ownership import Registers
-from dynamo.sim.checkers.reach import Reach
+from dynamo.sim.checkers.lasting import LwwChecker
+from dynamo.sim.checkers.merging import CrdtChecker
+from dynamo.sim.checkers.ownership import OwnershipChecker
+from dynamo.sim.checkers.reach import AvailabilityChecker
 from dynamo.sim.hardware.machine import Host
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ NO_ROW = HintRow([], 0, b"")
 FEW_IDS = 100  # with fewer remembered put ids per node, D5 does not hold
 
 
-class Dots(Checker):
+class DotChecker(Checker):
     """Checks that each committed value was put to its key, byte for byte, under a dot that
     identifies no other put on any disk at any time.
     """
@@ -224,7 +224,7 @@ class Dots(Checker):
             oracle.committed(write)
 
 
-class Rows(Checker):
+class RowChecker(Checker):
     """Checks that each stored row only advances, by adding dots and superseding values.
 
     Injected faults are excluded. A corrupt row may be quarantined, and a former owner may drop a
@@ -329,7 +329,7 @@ def _has_all(host: Host, storage_key: bytes, clock: dvv.Clock) -> bool:
     return not fallen(clock, clock_of(record[CHECKSUM_BYTES:]))
 
 
-class Hints(Checker):
+class HintChecker(Checker):
     """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
     all current owners (H5), and that every hint is delivered, rerouted or pending.
 
@@ -455,7 +455,7 @@ class Hints(Checker):
             )
 
 
-class Counters(Checker):
+class BootChecker(Checker):
     """Checks that the boot counter increases with every start on the same disk."""
 
     numbers = ("I11",)
@@ -482,7 +482,7 @@ def _walks(exchange: Exchange) -> int:
     return sum(1 for _ in exchange.schedule.repair_walks())
 
 
-class Bounds(Checker):
+class LimitChecker(Checker):
     """Checks that each node's tables are within their limits after a step, and empty at rest."""
 
     numbers = ("I15",)
@@ -546,13 +546,13 @@ class Bounds(Checker):
 
 
 CHECKERS: tuple[type[Checker], ...] = (
-    Dots,
-    Rows,
-    Hints,
-    Counters,
-    Bounds,
-    Reach,
-    Registers,
-    Merging,
-    Lasting,
+    DotChecker,
+    RowChecker,
+    HintChecker,
+    BootChecker,
+    LimitChecker,
+    AvailabilityChecker,
+    OwnershipChecker,
+    CrdtChecker,
+    LwwChecker,
 )

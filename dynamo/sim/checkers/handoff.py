@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World
 
 
-class Handoff(Checker):
+class HandoffChecker(Checker):
     """Checks each node once all nodes and links have worked for long enough to measure them."""
 
     numbers = ("I9",)

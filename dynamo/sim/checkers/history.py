@@ -81,7 +81,7 @@ class Write:
         self.kept = False  # some disk has committed it
         self.change = ""  # the first write of the `modify` call that it is an attempt of
         self.attempts = 1
-        self.anew = False  # it got two dots in one attempt, although no disk lost it (`Dots`)
+        self.anew = False  # it got two dots in one attempt, though no disk lost it (`DotChecker`)
 
     def __repr__(self) -> str:
         what = "delete" if self.delete else "put"

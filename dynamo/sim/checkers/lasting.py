@@ -45,7 +45,7 @@ def install(world: World, bucket: bytes, properties: Properties) -> None:
             host.disk.commit(sync=True)
 
 
-class Lasting(Checker):
+class LwwChecker(Checker):
     """Checks reads from the last-write-wins bucket."""
 
     numbers = ("I1", "I4", "I5")
@@ -127,6 +127,6 @@ class Lasting(Checker):
                 )
 
 
-def lasting_of(world: World) -> Lasting:
+def lww_checker(world: World) -> LwwChecker:
     """Return a world's last-write-wins checker."""
-    return next(checker for checker in world.judges if isinstance(checker, Lasting))
+    return next(checker for checker in world.judges if isinstance(checker, LwwChecker))

@@ -39,7 +39,7 @@ MAPS = ring.full_key(BUCKET, b"maps")  # all others are counters
 ELEMENTS, INNER, TOTAL = "elements", "inner", "total"
 
 
-class Change(NamedTuple):
+class CrdtUpdate(NamedTuple):
     """One update of a key: a counter amount, or an element that is added (1) or removed (-1).
 
     A map update has both an element and an amount.
@@ -84,16 +84,16 @@ def kind_of(key: bytes) -> int:
     return cv.SET if key.startswith(SETS) else cv.MAP if key.startswith(MAPS) else cv.COUNTER
 
 
-class Merging(Checker):
+class CrdtChecker(Checker):
     """Records each key's updates, and checks that reads are consistent with them."""
 
     numbers = ("I7", "I8")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._changes: dict[bytes, list[Change]] = {}
+        self._changes: dict[bytes, list[CrdtUpdate]] = {}
 
-    def note(self, key: bytes, change: Change) -> None:
+    def note(self, key: bytes, change: CrdtUpdate) -> None:
         """Record an update that is about to be sent."""
         self._changes.setdefault(key, []).append(change)
 
@@ -139,7 +139,7 @@ class Merging(Checker):
         self,
         key: bytes,
         value: int,
-        updates: list[Change],
+        updates: list[CrdtUpdate],
         sure: Callable[[Write], bool],
         where: str,
     ) -> None:
@@ -162,7 +162,7 @@ class Merging(Checker):
         self,
         key: bytes,
         value: Any,
-        updates: list[Change],
+        updates: list[CrdtUpdate],
         sure: Callable[[Write], bool],
         where: str,
     ) -> None:
@@ -192,6 +192,6 @@ class Merging(Checker):
                 self.oracle.accuse("I8", key, f"{element} was removed, but is present {where}")
 
 
-def merging_of(world: World) -> Merging:
+def crdt_checker(world: World) -> CrdtChecker:
     """Return a world's CRDT checker."""
-    return next(checker for checker in world.judges if isinstance(checker, Merging))
+    return next(checker for checker in world.judges if isinstance(checker, CrdtChecker))

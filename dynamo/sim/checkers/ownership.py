@@ -32,7 +32,7 @@ def _alone(host: Host, owners: tuple[str, ...]) -> bool:
     return host.node is not None and all(map(host.node.cluster.is_force_removed, owners))
 
 
-class Registers(Checker):
+class OwnershipChecker(Checker):
     """Checks that registers, wishes and records never regress, and that versions form one chain."""
 
     numbers = ("I10", "I11")

@@ -55,7 +55,7 @@ def is_cramped(config: Config) -> bool:
     return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
 
 
-class Reach(Checker):
+class AvailabilityChecker(Checker):
     """Checks that no request fails while enough nodes are reachable."""
 
     numbers = ("I13",)

@@ -24,10 +24,10 @@ from dynamo.sim.checkers.merging import (
     ELEMENTS,
     INNER,
     TOTAL,
-    Change,
+    CrdtUpdate,
+    crdt_checker,
     doubled,
     merged_of,
-    merging_of,
     shown,
 )
 from dynamo.sim.clients.workload import BLANK, OWN_LEVELS, Client, Known, Lane, Levels, strict
@@ -59,7 +59,7 @@ def _read(
     state = merged_of(op.response.values, kind)
     if len(op.response.values) > 1:
         client.world.mark("merged for a reader")
-    merging_of(client.world).read(key, shown(state), op.started_ms, levels.pr != 0)
+    crdt_checker(client.world).read(key, shown(state), op.started_ms, levels.pr != 0)
     return state, op.response.context
 
 
@@ -89,7 +89,7 @@ def _update(
     def copied() -> bool:
         return write.attempts > 1 and bool(client.world.clones.names)
 
-    merging_of(client.world).note(key, Change(write, amount, element, twice, copied))
+    crdt_checker(client.world).note(key, CrdtUpdate(write, amount, element, twice, copied))
     yield [op]
     put = client.on_written(op, write, is_strict)
     if put.status == INFO:
@@ -148,7 +148,7 @@ def fill(client: Client) -> Lane:
 def last(client: Client) -> Lane:
     key = ring.full_key(lasting.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
     levels, known = _levels(client), None
-    checker = lasting.lasting_of(client.world)
+    checker = lasting.lww_checker(client.world)
     checker.look()
     mode = client.rng.choice((m.AUTO, m.AUTO, m.BLIND, m.CAUSAL))
     if mode == m.CAUSAL:

@@ -30,8 +30,8 @@ from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Message
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
-from dynamo.sim.checkers.acks import Acks
-from dynamo.sim.checkers.checker import Checker, Watched
+from dynamo.sim.checkers.acks import AckChecker
+from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
 from dynamo.sim.checkers.disks import CHECKERS, Broken, note_broken
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import unsettled
@@ -113,7 +113,7 @@ class World:
         self.buries = False  # at rest no tombstone may be left
         self.tracing = True
         self.changed_ms = 0  # when a host or link last failed or recovered
-        self.acks = Acks(self)
+        self.acks = AckChecker(self)
         self.watch_put = self.acks.watch
         self._before_answer = self.acks.before_answer
         self.judges = [checker(self) for checker in CHECKERS]
@@ -592,17 +592,17 @@ class World:
     @property
     def judges(self) -> list[Checker]:
         """The invariant checkers that observe this world. Assign a list to replace them."""
-        return self._watched.checkers
+        return self._dispatcher.checkers
 
     @judges.setter
     def judges(self, judges: list[Checker]) -> None:
-        self._watched = Watched(judges)
-        self.on_step = self._watched.on_step
-        self.on_answer = self._watched.on_answer
+        self._dispatcher = CheckerDispatcher(judges)
+        self.on_step = self._dispatcher.on_step
+        self.on_answer = self._dispatcher.on_answer
 
     def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Report a write batch to the checkers. `kept` says whether it was committed."""
-        self._watched.dispatch_batch(host, changes, kept)
+        self._dispatcher.dispatch_batch(host, changes, kept)
 
     def tell_committed(self, host: Host, changes: list[Change]) -> None:
         """Report a committed write batch to the checkers."""

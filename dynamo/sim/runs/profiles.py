@@ -455,7 +455,8 @@ def clones(seed: int) -> Draw:
 def wan(seed: int) -> Draw:
     """Hot keys at a round trip of 160 to 300 ms, with the default timeouts.
 
-    Faults end after six seconds, and the load continues until `Handoff` has checked the ring.
+    Faults end after six seconds, and the load continues until `HandoffChecker` has checked the
+    ring.
     """
     drawn, rng = short(seed), random.Random(f"{seed}/wan")
     config = Config(

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
-from dynamo.sim.checkers.handoff import Handoff
+from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lasting import install
 from dynamo.sim.checkers.oracle import Enough, Oracle, Violation
 from dynamo.sim.clients.acts import BUCKETS, choose
@@ -105,7 +105,7 @@ def run(
     world.logging, world.tracing = logging, tracing
     world.buries = drawn.buries
     if drawn.profile == "wan":
-        world.judges = [*world.judges, Handoff(world)]
+        world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
     clients: list[Client] = []
     with Recall(), Forced(world, drawn.forced) as forced:

@@ -23,8 +23,8 @@ from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import meddle
 from dynamo.sim.checkers import lasting, merging
 from dynamo.sim.checkers.disks import clock_of
-from dynamo.sim.checkers.lasting import lasting_of
-from dynamo.sim.checkers.merging import merging_of
+from dynamo.sim.checkers.lasting import lww_checker
+from dynamo.sim.checkers.merging import crdt_checker
 from dynamo.sim.checkers.reach import UNDERSTOOD_MS
 from dynamo.sim.clients.acts import SET_PREFIX
 from dynamo.sim.clients.caller import Reader
@@ -181,7 +181,7 @@ def _check_key(
 ) -> None:
     oracle = world.oracle
     if key.startswith((merging.PREFIX, lasting.PREFIX)):
-        other = merging_of if key.startswith(merging.PREFIX) else lasting_of
+        other = crdt_checker if key.startswith(merging.PREFIX) else lww_checker
         other(world).judge(
             key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
         )
