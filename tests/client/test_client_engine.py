@@ -28,7 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import full_key, partition_of
-from dynamo.sim.checkers.merging import doubled
+from dynamo.sim.checkers.merging import may_apply_twice
 from tests.support.client_fakes import TAG, failed, ring_is
 
 MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns no partitions
@@ -1130,7 +1130,7 @@ def test_idempotent_crdt_update_is_retried_on_another_node() -> None:
     assert attempts[0][1].put_id == attempts[1][1].put_id, (
         "under the same id, for owners that know it (CL2)"
     )
-    assert doubled(op), "so what was taken out may be back"
+    assert may_apply_twice(op), "so what was taken out may be back"
 
 
 def test_crdt_update_fails_over_only_while_certainly_not_applied() -> None:
@@ -1160,7 +1160,7 @@ def test_update_counts_as_doubled_only_if_two_nodes_may_have_applied_it(
     assert address == A2
     harness.answer(A2, harness.ok(message))
     assert harness.ended() == [op]
-    assert doubled(op) is twice
+    assert may_apply_twice(op) is twice
 
 
 @pytest.mark.parametrize("fallbacks", [[], [["n1", "n2"]]])
@@ -1174,7 +1174,7 @@ def test_retried_update_counts_as_doubled_if_its_node_became_a_fallback(
     assert message.attempt == 1, "the second try, at the same node"
     harness.answer(A1, replace(harness.ok(message), stand_ins=fallbacks))
     assert harness.ended() == [op]
-    assert doubled(op) is bool(fallbacks)
+    assert may_apply_twice(op) is bool(fallbacks)
 
 
 def test_interrupted_update_resumes_on_the_same_node_in_a_new_engine() -> None:

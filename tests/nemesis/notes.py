@@ -26,7 +26,7 @@ from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.context import peek
 from dynamo.sim.checkers.history import FAIL, INFO, OK
 from dynamo.sim.checkers.merging import BUCKET as MERGED
-from dynamo.sim.checkers.merging import doubled
+from dynamo.sim.checkers.merging import may_apply_twice
 
 from .history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
 
@@ -139,7 +139,7 @@ class Notes:
     def end(self, op: Op, step: Step) -> Step:
         """Record the outcome of a request."""
         step.ended_us, step.attempts, answer = now_us(), op.sent, op.response
-        step.twice = doubled(op)
+        step.twice = may_apply_twice(op)
         if answer is None:
             step.status = INFO if op.maybe_applied or op.error is None else FAIL
             step.error = f"{type(op.error).__name__}: {op.error}"[:200]

@@ -18,7 +18,7 @@ Changes = dict[tuple[int, bytes], bytes | None]
 Drafts = list[tuple[int, bytes]]  # space and record
 
 
-def sorted_out(changes: list[Change]) -> tuple[Changes, Drafts]:
+def split_drafts(changes: list[Change]) -> tuple[Changes, Drafts]:
     """Return the rows as they were before a batch, and the batch's overwritten drafts."""
     first: Changes = {}
     drafts: Drafts = []
@@ -87,7 +87,7 @@ class CheckerDispatcher:
 
     def dispatch_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Dispatch a host's write batch. `kept` says whether it was committed."""
-        first, drafts = sorted_out(changes)
+        first, drafts = split_drafts(changes)
         touched = 0
         for space, _ in first:
             touched |= 1 << space

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 CLOCKS_MAX = 4_096
 
 
-class Broken(NamedTuple):
+class ViolationSnapshot(NamedTuple):
     """When a violation was detected, and what each host then stored for its key."""
 
     at_ms: int
@@ -63,7 +63,7 @@ def clock_of(obj: bytes) -> dvv.Clock:
     return clock
 
 
-def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
+def why_regressed(before: dvv.Clock, after: dvv.Clock) -> str:
     """Return why `after` cannot result from adding to `before`, or "" if it can."""
     counts = {actor: (n, n - len(values)) for actor, n, values in after}
     for actor, n, values in before:
@@ -93,18 +93,18 @@ def hints_of(world: World, storage_key: bytes) -> dict[str, tuple[list[str], byt
     return hints
 
 
-def note_broken(world: World, key: bytes) -> None:
+def snapshot_violation(world: World, key: bytes) -> None:
     """Snapshot a key's rows and hints at a violation, for the report."""
     if world.broke_ms < 0:
         world.broke_ms = world.now_ms
     if key:
         storage_key = ring.storage_key(key, world.config.partitions)
-        world.broken = Broken(
+        world.broken = ViolationSnapshot(
             world.now_ms, rows_of(world, storage_key), hints_of(world, storage_key)
         )
 
 
-def _set_aside(first: Changes, storage_key: bytes) -> bool:
+def _quarantines(first: Changes, storage_key: bytes) -> bool:
     """Return whether a commit quarantines a row, because it was corrupt or from an old disk."""
     return (CORRUPT, storage_key) in first or (ASIDE, storage_key) in first
 
@@ -249,7 +249,7 @@ class RowChecker(Checker):
                 continue
             mine = clock_of(before[CHECKSUM_BYTES:])
             if after is None:
-                if not _set_aside(first, storage_key) and not (
+                if not _quarantines(first, storage_key) and not (
                     self._handed_over(host, storage_key, mine)
                     or self._collected(host, storage_key, mine)
                 ):
@@ -260,10 +260,10 @@ class RowChecker(Checker):
                     )
                 continue
             now = clock_of(after[CHECKSUM_BYTES:])
-            why = fallen(mine, now)
+            why = why_regressed(mine, now)
             if why and not (
                 # Purged or quarantined, and written again within one step.
-                _set_aside(first, storage_key)
+                _quarantines(first, storage_key)
                 or (
                     not dvv.newly_superseded(now, mine) and self._collected(host, storage_key, mine)
                 )
@@ -326,7 +326,7 @@ def _has_all(host: Host, storage_key: bytes, clock: dvv.Clock) -> bool:
     record = host.disk.peek(OBJECTS, storage_key)
     if record is None or not intact(storage_key, record):
         return False
-    return not fallen(clock, clock_of(record[CHECKSUM_BYTES:]))
+    return not why_regressed(clock, clock_of(record[CHECKSUM_BYTES:]))
 
 
 class HintChecker(Checker):
@@ -375,7 +375,7 @@ class HintChecker(Checker):
             if before is not None and intact(storage_key, before):
                 hint_targets, _, obj, _ = decode_hint(before[CHECKSUM_BYTES:])
                 gone = [hint_target for hint_target in hint_targets if hint_target not in left]
-                if gone and not _set_aside(first, storage_key):
+                if gone and not _quarantines(first, storage_key):
                     own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
                     if obj or own:
                         self._check(host, storage_key, gone, obj or own[CHECKSUM_BYTES:])
@@ -399,7 +399,7 @@ class HintChecker(Checker):
             record = target.disk.peek(OBJECTS, storage_key)
             why = "does not have the key"
             if record is not None and intact(storage_key, record):
-                why = fallen(clock_of(owed), clock_of(record[CHECKSUM_BYTES:]))
+                why = why_regressed(clock_of(owed), clock_of(record[CHECKSUM_BYTES:]))
             if why:
                 self.oracle.accuse(
                     "I9",

@@ -10,7 +10,7 @@ The allowed values follow from the client calls alone, without inspecting CRDT s
 Increments vary widely in size, so a lost or repeated one gives a sum that no subset of the unknown
 updates explains. Each set element is added only once. A client that sees it has thus observed that
 add, and after a remove it must stay absent. The exception is an add that two nodes may have
-applied, if the remover observed only one (T4, `doubled`).
+applied, if the remover observed only one (T4, `may_apply_twice`).
 
 Each map update adds an element to one field and an amount to a nested field in a single write. Any
 read that includes the element must include the amount, at every consistency level.
@@ -53,7 +53,7 @@ class CrdtUpdate(NamedTuple):
     copied: Callable[[], bool] = lambda: False
 
 
-def doubled(op: Op) -> bool:
+def may_apply_twice(op: Op) -> bool:
     """Whether a client sent a write to another node when the previous one may have applied it.
 
     A rejection with nothing done does not count. Nor does a retry at the same node, unless that

@@ -89,26 +89,26 @@ __all__ = [
     "NEVER_MS",
     "OK",
     "OPEN",
-    "Enough",
     "KeyHistory",
     "Oracle",
     "Seen",
+    "StopRun",
     "Violation",
     "Write",
 ]
 
-OF_READS = ("I3", "I4", "I6", "I7", "I8")  # invariants that a read can violate
+READ_INVARIANTS = ("I3", "I4", "I6", "I7", "I8")  # invariants that a read can violate
 _EMPTY = KeyHistory()
 
 
-class Enough(BaseException):  # not an Exception, so that no handler catches it
+class StopRun(BaseException):  # not an Exception, so that no handler catches it
     """Raised to end a brief run at its first violation."""
 
 
 class Oracle:
     """Records calls as they happen. The run and the final checks add to `violations`.
 
-    With `brief`, the first violation ends the run by raising `Enough`.
+    With `brief`, the first violation ends the run by raising `StopRun`.
     """
 
     def __init__(self, cuts: bool = True, brief: bool = False) -> None:
@@ -137,11 +137,11 @@ class Oracle:
         return self._keys.get(key, _EMPTY)
 
     def accuse(self, number: str, key: bytes, text: str) -> None:
-        if self.two_serve and number in OF_READS:
+        if self.two_serve and number in READ_INVARIANTS:
             return
         self.violations.append(Violation(number, key, text))
         if self._brief:
-            raise Enough
+            raise StopRun
 
     def note_loss(self, now_ms: int) -> None:
         """Record that a fault made a disk lose data."""
@@ -284,14 +284,14 @@ class Oracle:
         bits = 0
         for write in writes:
             if bits & write.bit:
-                self._excuse_or_accuse("I4", write, f"{write} was shown twice at {now_ms}", few)
+                self._report_unless_retry("I4", write, f"{write} was shown twice at {now_ms}", few)
             bits |= write.bit
         for write in writes:
             if not bits & write.past:
                 continue
             for other in writes:
                 if other.bit & write.past:
-                    self._came_back(
+                    self._resurrected(
                         "I4",
                         other,
                         f"{other} was returned at {now_ms} as a sibling of {write}, which covers "
@@ -306,14 +306,14 @@ class Oracle:
             return False
         return self._cuts or write.ended_ms > self.unheard_ms
 
-    def _came_back(self, number: str, write: Write, text: str, few: bool = False) -> None:
+    def _resurrected(self, number: str, write: Write, text: str, few: bool = False) -> None:
         """Handle a returned value that another write covers."""
         if self._cuts and write.anew:
             self.retry_siblings += 1
         else:
-            self._excuse_or_accuse(number, write, text, few)
+            self._report_unless_retry(number, write, text, few)
 
-    def _excuse_or_accuse(self, number: str, write: Write, text: str, few: bool = False) -> None:
+    def _report_unless_retry(self, number: str, write: Write, text: str, few: bool = False) -> None:
         if self.may_return(write.uid) or (few and write.attempts > 1):
             self.retry_siblings += 1
         else:
@@ -337,7 +337,7 @@ class Oracle:
     def _check_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
         for later in history.of(history.strict):
             if write.bit & later.past and later.ended_ms < begun_ms:
-                self._came_back(
+                self._resurrected(
                     "I3" if later.delete else "I6",
                     write,
                     f"a strict read at {now_ms} shows {write}, and {later} covers it",
@@ -396,7 +396,7 @@ class Oracle:
         for uid in uids:
             write = self.writes.get(uid)
             if write is not None and uid != last and write.status == OK:
-                self._came_back(
+                self._resurrected(
                     "I4",
                     write,
                     f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}",
@@ -427,14 +427,14 @@ class Oracle:
         self._nothing_extra(key, shown, present)
         # Some nodes remember that a put was superseded under another dot, and hide this one. Also,
         # a value expires by the clock of the node that is asked.
-        same = [uid for uid in shown if not self.may_return(uid) and not self._mortal(uid)]
+        same = [uid for uid in shown if not self.may_return(uid) and not self._expires(uid)]
         views = {node: [uid for uid in same if uid in uids] for node, uids in answers.items()}
         first = next(iter(views), "")
         for node, view in views.items():
             if view != views[first]:
                 self.accuse("I5", key, f"{node} shows {view}, {first} shows {views[first]}")
 
-    def _mortal(self, uid: str) -> bool:
+    def _expires(self, uid: str) -> bool:
         write = self.writes.get(uid)
         return write is not None and write.mortal
 
@@ -479,7 +479,7 @@ class Oracle:
             if returned is None or not returned.bit & covered:
                 continue
             other = next(write for write in happened.values() if returned.bit & write.past)
-            self._came_back(
+            self._resurrected(
                 "I3" if other.delete else "I4",
                 returned,
                 f"{returned} is shown at rest; {other} covers it",

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _decode = msgspec.msgpack.Decoder(list).decode
 
 
-def _alone(host: Host, owners: tuple[str, ...]) -> bool:
+def _all_force_removed(host: Host, owners: tuple[str, ...]) -> bool:
     """Return whether all replicas of a partition were abandoned, so that a move takes one step."""
     return host.node is not None and all(map(host.node.cluster.is_force_removed, owners))
 
@@ -63,7 +63,7 @@ class OwnershipChecker(Checker):
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
-            if new.phase == DONE and before is not None and _alone(host, old.current):
+            if new.phase == DONE and before is not None and _all_force_removed(host, old.current):
                 self._switched(host, int(key[2:]), new.ver, old.current, new.current)
             self._check_register(host, int(key[2:]), new)
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from dynamo.sim.clients.caller import Caller
     from dynamo.sim.cluster.world import World
 
-ANSWERS = (
+VALID_ERRORS = (
     errors.Overloaded,
     errors.TooManySiblings,
     errors.DiskFull,
@@ -45,12 +45,12 @@ ANSWERS = (
     errors.ValueTooLarge,
 )
 # The time that peers need to adjust to a clock that was frozen.
-UNDERSTOOD_MS = 2 * frames.DelayEstimator.WINDOW_MS + frames.DelayEstimator.MOMENT_MS
+CLOCK_RECOVERY_MS = 2 * frames.DelayEstimator.WINDOW_MS + frames.DelayEstimator.MOMENT_MS
 SLACK_MS = 60  # for node turns, round trips and the client's safety margin
-NOTICED_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
+RECOVERY_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
 
 
-def is_cramped(config: Config) -> bool:
+def has_tiny_tables(config: Config) -> bool:
     """Whether a few writes fill a node's tables, so that it responds with OVERLOADED."""
     return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
 
@@ -64,7 +64,7 @@ class AvailabilityChecker(Checker):
         super().__init__(world)
         config = world.config
         self._settle_ms = (
-            config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + NOTICED_MS
+            config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + RECOVERY_MS
         )
 
     def answered(self, client: Caller, op: Op) -> None:
@@ -77,27 +77,30 @@ class AvailabilityChecker(Checker):
             if any(host.node is None for host in world.hosts.values()):
                 world.mark("served while somebody was down")
             return
-        if op.error is None or isinstance(op.error, ANSWERS) or client.engine.ring is None:
+        if op.error is None or isinstance(op.error, VALID_ERRORS) or client.engine.ring is None:
             return
-        if op.maybe_applied and is_cramped(world.config):
+        if op.maybe_applied and has_tiny_tables(world.config):
             return
-        if op.started_ms < world.thawed_ms + UNDERSTOOD_MS:
+        if op.started_ms < world.thawed_ms + CLOCK_RECOVERY_MS:
             return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
             return
-        near = self._within_reach(client.name)
-        if near is None:
+        reachable = self._within_reach(client.name)
+        if reachable is None:
             return
-        if op.at_most_once and len(near) < len(world.hosts):
+        if op.at_most_once and len(reachable) < len(world.hosts):
             return  # an update waits only for the node that it was sent to (T4)
-        near = [name for name in near if world.census.inside(name)]
-        if op.pin and (op.pin not in near or op.pin in world.clones.fronts):
+        reachable = [name for name in reachable if world.census.inside(name)]
+        if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
             return
-        if self._had_time(op, len(world.hosts) - len(near)) and self._are_enough(op, near):
+        if self._had_time(op, len(world.hosts) - len(reachable)) and self._are_enough(
+            op, reachable
+        ):
             self.oracle.accuse(
                 "I13",
                 op.key,
-                f"{client.name} could reach {', '.join(near)} throughout, but failed: {op.error}",
+                f"{client.name} could reach {', '.join(reachable)} throughout, "
+                f"but failed: {op.error}",
             )
 
     def _within_reach(self, client: str) -> list[str] | None:
@@ -107,18 +110,18 @@ class AvailabilityChecker(Checker):
         awake = [
             name for name, host in world.hosts.items() if host.node is not None and not host.paused
         ]
-        near = [name for name in awake if joined(client, name)]
-        for name in near:
-            if any(other != name and not joined(name, other) for other in near):
+        reachable = [name for name in awake if joined(client, name)]
+        for name in reachable:
+            if any(other != name and not joined(name, other) for other in reachable):
                 return None
         for name in awake:
-            if name not in near and any(
+            if name not in reachable and any(
                 world.network.is_open(a, b)
-                for other in near
+                for other in reachable
                 for a, b in ((name, other), (other, name))
             ):
                 return None
-        return near
+        return reachable
 
     def _had_time(self, op: Op, silent: int) -> bool:
         world = self.world
@@ -128,11 +131,11 @@ class AvailabilityChecker(Checker):
         needed_ms = 3 * world.config.replica_timeout_ms + 6 * world.trip_ms + SLACK_MS
         return op.tries > silent and time_ms // op.tries >= needed_ms
 
-    def _are_enough(self, op: Op, near: list[str]) -> bool:
+    def _are_enough(self, op: Op, reachable: list[str]) -> bool:
         config, world = self.world.config, self.world
         partition = partition_of(op.key, config.partitions)
         owners = world.table.owners(partition)
-        there = [name for name in owners if name in near]
+        there = [name for name in owners if name in reachable]
         asked, strictly = op.levels
         if op.kind is not m.Put:
             ready = [name for name in there if self._counts(name, partition)]
@@ -145,7 +148,7 @@ class AvailabilityChecker(Checker):
             return False
         holders = len(there)
         if op.flags & m.SLOPPY:
-            holders += min(len(near) - len(there), len(owners) - len(there))
+            holders += min(len(reachable) - len(there), len(owners) - len(there))
         return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
 
     def _counts(self, name: str, partition: int) -> bool:

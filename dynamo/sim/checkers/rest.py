@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
     """Return the invariant id and reason why these nodes are not at rest, or ("", "")."""
     for name in names:
-        number, why = _restless(world, world.hosts[name], names)
+        number, why = _unsettled_node(world, world.hosts[name], names)
         if number:
             return number, why
-    number, why = _in_motion(world, names)
+    number, why = _unfinished_change(world, names)
     if number:
         return number, why
     for partition in range(world.config.partitions):
@@ -36,10 +36,10 @@ def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
         if len(dict.fromkeys(roots.values())) > 1:
             return "I5", f"partition {partition} has differing Merkle roots {roots}"
     whole = len(names) >= len(world.running)
-    return _unburied(world, names) if world.buries and whole else ("", "")
+    return _remaining_tombstone(world, names) if world.buries and whole else ("", "")
 
 
-def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
+def _remaining_tombstone(world: World, names: Sequence[str]) -> tuple[str, str]:
     """Report any remaining key that has only tombstones."""
     for name in names:
         node = world.hosts[name].node
@@ -59,20 +59,20 @@ def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
     return "", ""
 
 
-def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
+def _unfinished_change(world: World, names: Sequence[str]) -> tuple[str, str]:
     """Report an unfinished ring change, or nodes that disagree on the cluster state.
 
     This is skipped for a part of the ring, which cannot finish a change alone.
     """
     if len(names) < len(world.running):
         return "", ""
-    rosters = {name: node.cluster for name in names if (node := world.hosts[name].node) is not None}
+    states = {name: node.cluster for name in names if (node := world.hosts[name].node) is not None}
     # Departed nodes get no further updates.
-    inside = [name for name in rosters if world.census.status(name) < LEFT]
-    hashes = {name: rosters[name].hash for name in inside}
+    members = [name for name in states if world.census.status(name) < LEFT]
+    hashes = {name: states[name].hash for name in members}
     if len(dict.fromkeys(hashes.values())) > 1:
         return "I10", f"nodes disagree on the cluster state: {hashes}"
-    cluster = rosters[inside[0]]
+    cluster = states[members[0]]
     both = zip(cluster.table.ownerships, cluster.goals, strict=True)
     for partition, (ownership, goal) in enumerate(both):
         if ownership.next or (goal.ver and sorted(goal.owners) != sorted(ownership.current)):
@@ -96,7 +96,7 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
     return "", ""
 
 
-def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]:
+def _unsettled_node(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]:
     node, name = host.node, host.name
     if node is None:
         return "I5", f"{name} is down"

@@ -26,7 +26,7 @@ from dynamo.sim.checkers.merging import (
     TOTAL,
     CrdtUpdate,
     crdt_checker,
-    doubled,
+    may_apply_twice,
     merged_of,
     shown,
 )
@@ -84,7 +84,7 @@ def _update(
     def twice() -> bool:
         # Attempts beyond the client's own come from nodes that forwarded the update. A node that
         # remembers very few put ids may also apply an add again.
-        return write.attempts > (1 if few_ids else op.sent) or doubled(op)
+        return write.attempts > (1 if few_ids else op.sent) or may_apply_twice(op)
 
     def copied() -> bool:
         return write.attempts > 1 and bool(client.world.clones.names)

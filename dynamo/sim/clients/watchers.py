@@ -26,7 +26,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.history import Seen
 from dynamo.sim.checkers.oracle import uid_of
-from dynamo.sim.checkers.reach import UNDERSTOOD_MS
+from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS
 from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.groups import HEADS, NUMBERS
@@ -172,7 +172,7 @@ class Observers:
         world = self._world
         if not self._all:
             return
-        thawing_ms = max(0, world.thawed_ms + UNDERSTOOD_MS - world.now_ms)
+        thawing_ms = max(0, world.thawed_ms + CLOCK_RECOVERY_MS - world.now_ms)
         self._run_while(self._outdated, PROMPT_MS if self._calm else RECOVERY_MS + thawing_ms)
         for key, text in self._outdated():
             world.oracle.accuse("I19", key, text)

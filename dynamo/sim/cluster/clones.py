@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
-from dynamo.sim.checkers.checker import sorted_out
+from dynamo.sim.checkers.checker import split_drafts
 from dynamo.sim.checkers.disks import held_by
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
 from dynamo.sim.hardware.network import across
@@ -99,7 +99,7 @@ class Clones:
 
     def _check_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
         """Check only that a clone stores values that were put, under its own dots."""
-        first, drafts = sorted_out(changes)
+        first, drafts = split_drafts(changes)
         for checker in self._world.judges:
             if checker.judges_clones:
                 checker.drafted(drafts)

@@ -32,7 +32,7 @@ from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
-from dynamo.sim.checkers.disks import CHECKERS, Broken, note_broken
+from dynamo.sim.checkers.disks import CHECKERS, ViolationSnapshot, snapshot_violation
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.checkers.trace import Trace
@@ -106,7 +106,7 @@ class World:
         self.steps = 0
         self.events = 0
         self.broke_ms = -1  # when the first violation was detected
-        self.broken: Broken | None = None  # the first violation that involves a key
+        self.broken: ViolationSnapshot | None = None  # the first violation that involves a key
         self.marks: dict[str, int] = {}
         self.log: list[tuple[Any, ...]] = []
         self.logging = False
@@ -202,7 +202,7 @@ class World:
                 for host in called:
                     self._turn(host)
             if violations and self.broken is None:
-                note_broken(self, next((x.key for x in violations if x.key), b""))
+                snapshot_violation(self, next((x.key for x in violations if x.key), b""))
         self.now_ms = max(self.now_ms, until_ms)
 
     def mark(self, what: str, count: int = 1) -> None:

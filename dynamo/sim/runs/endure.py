@@ -24,7 +24,7 @@ import random
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.history import FAIL, INFO
-from dynamo.sim.checkers.reach import UNDERSTOOD_MS, is_cramped
+from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS, has_tiny_tables
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.clients.acts import choose
 from dynamo.sim.clients.workload import Client, ClientProfile
@@ -143,7 +143,7 @@ class Endure:
         """Check that every node of the core serves requests."""
         world = self._world
         # Frames from a host whose clock was frozen look old until its peers adjust.
-        world.run_until(max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS))
+        world.run_until(max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS))
         until_ms = world.now_ms + SERVE_MS
         keys = max((habit.keys for habit in self._drawn.habits if habit is not None), default=1)
         askers = []
@@ -170,7 +170,7 @@ class Endure:
         # a get fails, and a put's outcome is unknown. So is that of a put admitted to such a table
         # with little time left.
         config = world.config
-        cramped = is_cramped(config)
+        cramped = has_tiny_tables(config)
         hard = cramped or not world.network.is_clear()
         hasty = hard and config.timeout_ms_max < SERVE_MS // 4
         for asker in askers:

@@ -24,7 +24,7 @@ from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
 from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lasting import install
-from dynamo.sim.checkers.oracle import Enough, Oracle, Violation
+from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
 from dynamo.sim.clients.acts import BUCKETS, choose
 from dynamo.sim.clients.watchers import Observers
 from dynamo.sim.clients.workload import Client, Pace
@@ -114,12 +114,12 @@ def run(
             rested_ms = _rest(drawn, world)
             observers.judge()
             verdict.check_all(world, lambda: _rest(drawn, world), drawn.rest_ms)
-        except Enough:
+        except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too
             where = traceback.extract_tb(error.__traceback__)[-1]
             text = f"{type(error).__name__} in {where.name}, line {where.lineno}: {error}"
-            with suppress(Enough):
+            with suppress(StopRun):
                 oracle.accuse("N0", b"", text)
     world.note_all_stats()
     ops: dict[str, int] = {}

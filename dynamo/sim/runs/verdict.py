@@ -25,7 +25,7 @@ from dynamo.sim.checkers import lasting, merging
 from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.lasting import lww_checker
 from dynamo.sim.checkers.merging import crdt_checker
-from dynamo.sim.checkers.reach import UNDERSTOOD_MS
+from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS
 from dynamo.sim.clients.acts import SET_PREFIX
 from dynamo.sim.clients.caller import Reader
 from dynamo.sim.clients.modifying import elements
@@ -91,7 +91,7 @@ def _check_clocks(world: World) -> None:
         if host.node is not None and world.census.status(name) < LEFT
     ]
     # Wait until all nodes have probed each other again, after adjusting to any frozen clock.
-    heard_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + 3 * world.config.probe_ms
+    heard_ms = max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS) + 3 * world.config.probe_ms
     world.run_until(heard_ms)
     median_ms = sorted(host.wall_ms for host in hosts)[(len(hosts) - 1) // 2]
     for host in hosts:
@@ -147,7 +147,7 @@ def _drain(world: World) -> None:
 
     Pages from a node whose clock was frozen are dropped and resent until its peers adjust.
     """
-    until_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + DRAIN_MS
+    until_ms = max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS) + DRAIN_MS
     while world.now_ms < until_ms and not all(each.is_idle() for each in world.judges):
         world.run_until(world.now_ms + 50)
 
@@ -163,7 +163,7 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
         for name in names if many else rng.sample(names, min(2, len(names))):
             asked[name].append(key)
     # Peers accept frames from a node whose clock was frozen only after a few seconds.
-    until_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + read_ms
+    until_ms = max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS) + read_ms
     for name, reader in readers.items():
         reader.read(asked[name], until_ms)
     while world.now_ms < until_ms and any(reader.busy for reader in readers.values()):
