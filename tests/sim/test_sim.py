@@ -134,8 +134,8 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
     draws = [in_turn(number) for number in range(60)]
     draws += [PROFILES[name](number) for name in ("returns", "clones") for number in range(8)]
     # One setup per injected bug.
-    made_for = {id(entry.near): entry for entry in bugs.ENTRIES.values()}
-    draws += [entry.element(number) for number, entry in enumerate(made_for.values())]
+    made_for = {id(entry.near): entry for entry in bugs.BUGS.values()}
+    draws += [entry.tailored(number) for number, entry in enumerate(made_for.values())]
     lines = core_lines()
     with lines:
         for drawn in draws:
@@ -424,7 +424,7 @@ def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:
 
 
 def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
-    with bugs.ENTRIES["nothing-superseded"].planted():
+    with bugs.BUGS["nothing-superseded"].injected():
         seed, report = next((x, each) for x in range(20) if (each := run(x)).violations)
     story = report.story()
     assert f"seed {seed} (short):" in story
@@ -446,8 +446,8 @@ def test_a_violation_names_a_grouped_key_readably() -> None:
 
 
 def test_every_injected_bug_matches_the_signatures_it_replaces() -> None:
-    for entry in bugs.ENTRIES.values():
-        with entry.planted():
+    for entry in bugs.BUGS.values():
+        with entry.injected():
             pass
     with pytest.raises(TypeError, match=r"merge takes \['mine', 'theirs'\]"):
         Patcher().set(dvv, "merge", lambda one, other: one)

@@ -37,7 +37,7 @@ from dynamo.sim.runs.simulation import faults_of, run
 pytestmark = pytest.mark.thorough
 
 SEEDS = Path(__file__).parents[1] / "seeds"
-MISTAKE = "nothing-superseded"  # caught by the first seed that overwrites a value
+BUG = "nothing-superseded"  # caught by the first seed that overwrites a value
 
 
 # --- Regression files -----------------------------------------------------------------------------
@@ -56,7 +56,7 @@ def test_regression_file_still_fails_with_its_bug_injected(file: Path) -> None:
     """If this fails, the run has changed: shrink a new seed that catches the bug."""
     regression = regress.read(file.read_text("utf-8"), file.name)
     if regression.plant:
-        job = Job(regression.draw.seed, draw=regression.draw, plant=regression.plant, story=False)
+        job = Job(regression.draw.seed, draw=regression.draw, bug=regression.plant, story=False)
         assert regression.violated in performed(job).numbers
 
 
@@ -193,7 +193,7 @@ def test_shrinking_stopped_early_keeps_its_progress() -> None:
 
 def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -> None:
     def run_trial(candidate: Draw) -> Trial:
-        outcome = performed(Job(1, plant=MISTAKE, draw=candidate, story=False))
+        outcome = performed(Job(1, bug=BUG, draw=candidate, story=False))
         return Trial(tuple(outcome.numbers), outcome.events, outcome.broke_ms)
 
     drawn = short(54)
@@ -201,7 +201,7 @@ def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -
     shrinker = Shrinker(drawn, first.numbers[0], first)
     best = shrunk(shrinker, run_trial, tries=150)
     assert shrinker.share <= 0.1
-    again = performed(Job(1, plant=MISTAKE, draw=best))
+    again = performed(Job(1, bug=BUG, draw=best))
     assert shrinker.number in again.numbers
     assert len(again.story.splitlines()) < 60
     assert not performed(Job(1, draw=best)).failure, "it passes without the injected bug"
@@ -425,13 +425,13 @@ def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]
 def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    args = ("run", "--seeds", "0", "--profile", "short", "--plant", MISTAKE)
+    args = ("run", "--seeds", "0", "--profile", "short", "--plant", BUG)
     code, out, err = called(capsys, *args)
     assert code == 1
     assert "FAILED seed 0 at " in out
     assert "an invariant was violated: I" in out
     assert "settings" in out
-    assert f"dynamo sim shrink 0 --profile short --plant {MISTAKE}" in out
+    assert f"dynamo sim shrink 0 --profile short --plant {BUG}" in out
     assert " puts " in out
     assert out.endswith("FAILED: 1 seed of 1.\n")
 
@@ -442,7 +442,7 @@ def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
         (("run", "--seeds", "9..3"), "such as 0..199"),
         (("run", "--seeds", "1..3", "--count", "4"), "cannot be used with --count"),
         (("run", "--profile", "sunny"), "there are default"),
-        (("run", "--plant", "nothing-supersedes"), f"did you mean {MISTAKE}"),
+        (("run", "--plant", "nothing-supersedes"), f"did you mean {BUG}"),
         (("replay", "nowhere.json"), "neither a seed number nor"),
         (("replay", "3", "--profile", "short", "--key", "k77"), "they wrote"),
     ],
@@ -477,7 +477,7 @@ def test_shrunk_file_reproduces_the_failure(
         "--profile",
         "short",
         "--plant",
-        MISTAKE,
+        BUG,
         "--out",
         str(file),
         "--within",
@@ -492,7 +492,7 @@ def test_shrunk_file_reproduces_the_failure(
     regression = regress.read(file.read_text("utf-8"))
     assert (regression.violated, regression.plant, regression.expected) == (
         summary["number"],
-        MISTAKE,
+        BUG,
         "clean",
     )
     assert regression.sentence == "Nothing is ever superseded."
@@ -514,7 +514,7 @@ def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> Non
 
 @pytest.mark.net
 def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[str]) -> None:
-    names = (MISTAKE, "only-the-new-value-replicated")
+    names = (BUG, "only-the-new-value-replicated")
     code, out, _ = called(capsys, "zoo", *names, "--profile", "short", "--seeds", "20", "--json")
     summary = json.loads(out)
     assert code == 0
@@ -528,31 +528,31 @@ def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[
 
 
 def test_hunt_reports_the_lowest_failing_seed_in_any_completion_order() -> None:
-    hunt = Hunt((MISTAKE,), seeds_max=9)
+    hunt = Hunt((BUG,), seeds_max=9)
     jobs = [hunt.more() for _ in range(3)]
     assert [job and job.seed for job in jobs] == [0, 1, 2]
-    hunt.add(an_outcome(2, failure=BROKEN, plant=MISTAKE, violations=[("I4", "k", "late")]))
-    hunt.add(an_outcome(0, plant=MISTAKE))
+    hunt.add(an_outcome(2, failure=BROKEN, bug=BUG, violations=[("I4", "k", "late")]))
+    hunt.add(an_outcome(0, bug=BUG))
     assert hunt.more() is None, "no further seed starts once the bug is caught"
-    hunt.add(an_outcome(1, failure=BROKEN, plant=MISTAKE, violations=[("I3", "k", "early")]))
+    hunt.add(an_outcome(1, failure=BROKEN, bug=BUG, violations=[("I3", "k", "early")]))
     assert hunt.plain()["entries"][0]["seeds"] == 2
     assert hunt.plain()["entries"][0]["by"] == "I3"
 
 
 def test_unrelated_violation_does_not_count_as_catching_a_bug() -> None:
-    hunt = Hunt((MISTAKE,), seeds_max=2)
+    hunt = Hunt((BUG,), seeds_max=2)
     misfit = [("N0", "", "TypeError in merge, line 1: takes 2 positional arguments")]
     for violations in ([("I15", "", "over a limit")], misfit):
         job = hunt.more()
         assert job is not None
-        hunt.add(an_outcome(job.seed, failure=BROKEN, plant=MISTAKE, violations=violations))
+        hunt.add(an_outcome(job.seed, failure=BROKEN, bug=BUG, violations=violations))
     assert hunt.caught == []
 
 
 def test_hunt_reports_uncaught_bugs_and_unexercised_invariants() -> None:
-    hunt = Hunt((MISTAKE,), seeds_max=1)
+    hunt = Hunt((BUG,), seeds_max=1)
     assert hunt.more() is not None
-    hunt.add(an_outcome(0, plant=MISTAKE))
+    hunt.add(an_outcome(0, bug=BUG))
     assert hunt.more() is None
     assert not hunt.clean
     everything = Hunt()

@@ -1,4 +1,4 @@
-"""Injected bugs (the zoo): each is caught by the right invariant and removed afterwards.
+"""Injected bugs: each is caught by the right invariant and removed afterwards.
 
     python -m pytest tests/sim/test_zoo.py    each bug in a scenario tailored to it
     dynamo sim zoo                            the same bugs under ordinary seeds
@@ -37,9 +37,9 @@ pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 TRIED_MAX = 100  # seeds; one in ten would do
 # Bugs that need many seeds: together they take a third as long as all the others.
 RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
-USUAL = [name for name in bugs.ENTRIES if name not in RARE]
+USUAL = [name for name in bugs.BUGS if name not in RARE]
 SOUGHT = (*USUAL, *RARE)
-EVERY_PROMISE = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
+EVERY_INVARIANT = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
 
 
 # --- Every bug is caught --------------------------------------------------------------------------
@@ -53,10 +53,10 @@ def clean(near: needs.Needs, seed: int) -> bool:
 
 def seen(name: str) -> str:
     """Return the first invariant violated with this bug injected, or "" if it is not caught."""
-    entry = bugs.ENTRIES[name]
+    entry = bugs.BUGS[name]
     for seed in range(TRIED_MAX):
-        number, text = bugs.provoke(entry, entry.element(seed))
-        if entry.is_shown_by(number, text) and clean(entry.near, seed):
+        number, text = bugs.run_with_bug(entry, entry.tailored(seed))
+        if entry.explains(number, text) and clean(entry.near, seed):
             return number
     return ""
 
@@ -66,7 +66,7 @@ def sightings(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]
     """The result of `seen` for each selected bug, computed in parallel."""
     calls = [getattr(item, "callspec", None) for item in request.session.items]
     names = [call.params["name"] for call in calls if call and call.params.get("name") in SOUGHT]
-    if any(item.name == EVERY_PROMISE for item in request.session.items):
+    if any(item.name == EVERY_INVARIANT for item in request.session.items):
         names = [*dict.fromkeys([*names, *USUAL])]
     # Spawn fresh interpreters: a fork would share this one's open files.
     with ProcessPoolExecutor(os.cpu_count(), mp_context=get_context("spawn")) as pool:
@@ -91,11 +91,11 @@ def test_partition_moves_complete_in_the_contested_scenario() -> None:
 
 
 def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
-    assert len(bugs.ENTRIES) >= 30
-    for entry in bugs.ENTRIES.values():
-        assert entry.story.endswith("."), entry.name
+    assert len(bugs.BUGS) >= 30
+    for entry in bugs.BUGS.values():
+        assert entry.description.endswith("."), entry.name
         assert entry.source, entry.name
-        assert entry.breaks, entry.name
+        assert entry.invariants, entry.name
 
 
 def test_every_judged_invariant_is_the_first_to_catch_some_bug(
@@ -141,8 +141,8 @@ def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:
 
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
-    for entry in bugs.ENTRIES.values():
-        with entry.planted():
+    for entry in bugs.BUGS.values():
+        with entry.injected():
             assert changed(before), f"{entry.name} changes nothing"
         assert changed(before) == [], entry.name
 
@@ -150,7 +150,7 @@ def test_injection_changes_the_code_and_is_fully_undone() -> None:
 def test_injection_is_undone_when_the_run_raises() -> None:
     before = contents()
     with pytest.raises(ZeroDivisionError):
-        with_planted(bugs.ENTRIES["names-counted-and-not-disks"], lambda: 1 // 0)
+        with_injected(bugs.BUGS["names-counted-and-not-disks"], lambda: 1 // 0)
     assert changed(before) == []
 
 
@@ -163,10 +163,10 @@ def test_attribute_replaced_twice_is_restored_to_the_original() -> None:
             return "real"
 
     first = vars(Real)["done"]
-    plant = bugs.Patcher()
-    plant.set(Real, "done", lambda self: "once")
-    plant.set(Real, "done", lambda self: "twice")
-    plant.clear()
+    patcher = bugs.Patcher()
+    patcher.set(Real, "done", lambda self: "once")
+    patcher.set(Real, "done", lambda self: "twice")
+    patcher.clear()
     assert vars(Real)["done"] is first
     assert Real.done() == "real"
 
@@ -180,10 +180,10 @@ def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> Non
     class Heir(Parent):
         """Inherits the attribute."""
 
-    plant = bugs.Patcher()
-    plant.set(Heir, "kept", 2)
+    patcher = bugs.Patcher()
+    patcher.set(Heir, "kept", 2)
     assert (Parent.kept, Heir.kept) == (1, 2)
-    plant.clear()
+    patcher.clear()
     assert "kept" not in vars(Heir)
 
 
@@ -196,35 +196,39 @@ def test_patching_a_missing_attribute_raises() -> None:
 
 
 def test_hunt_reports_the_seed_count_and_first_violation() -> None:
-    catch = bugs.hunt(bugs.ENTRIES["nothing-superseded"], 5, 2, "short")
+    catch = bugs.search(bugs.BUGS["nothing-superseded"], 5, 2, "short")
     assert catch is not None
     assert (catch.seeds, catch.number) == (catch.seed - 2 + 1, "I4")
     assert catch.text.startswith("I4 ")
 
 
 def test_hunt_without_a_violation_returns_none() -> None:
-    harmless = bugs.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
-    assert bugs.hunt(harmless, 2, 0, "short") is None
+    harmless = bugs.InjectedBug(
+        "none", "Nothing is wrong.", "nowhere", ("I1",), lambda patcher: None
+    )
+    assert bugs.search(harmless, 2, 0, "short") is None
 
 
 def test_bug_with_its_own_profile_overrides_the_requested_profile() -> None:
-    entry = bugs.ENTRIES["one-step-flip"]
-    assert entry.within("short") == entry.draw(3, "short").profile == "membership"
-    assert bugs.ENTRIES["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
+    entry = bugs.BUGS["one-step-flip"]
+    assert entry.profile_for("short") == entry.draw(3, "short").profile == "membership"
+    assert bugs.BUGS["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
     job = Hunt(["one-step-flip"], profile="short").more()
     assert job is not None
     assert job.drawn() == entry.draw(0)
 
 
 def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = bugs.ENTRIES["refused-and-stored"]
+    entry = bugs.BUGS["refused-and-stored"]
     monkeypatch.setattr(
-        bugs, "run", lambda draw, **how: with_planted(entry, lambda: run(draw, **how))
+        bugs, "run", lambda draw, **how: with_injected(entry, lambda: run(draw, **how))
     )
-    harmless = bugs.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
-    assert bugs.hunt(harmless, 2, 0, "short") is None
+    harmless = bugs.InjectedBug(
+        "none", "Nothing is wrong.", "nowhere", ("I1",), lambda patcher: None
+    )
+    assert bugs.search(harmless, 2, 0, "short") is None
 
 
-def with_planted(entry: bugs.Entry, call: Callable[[], Any]) -> Any:
-    with entry.planted():
+def with_injected(entry: bugs.InjectedBug, call: Callable[[], Any]) -> Any:
+    with entry.injected():
         return call()

@@ -19,8 +19,8 @@ from dynamo.cli.simulator.simshared import (
     LIMIT,
     PLANT,
     PROFILE,
+    BugName,
     Live,
-    PlantName,
     commit,
     cores,
 )
@@ -129,14 +129,14 @@ def run(
     behaves differently in another process (every twentieth seed runs twice). It is also 1 if a run
     of 500 seeds or more reaches less than 95 % of the expected rare states.
     """
-    from dynamo.sim.bugs import ENTRIES
+    from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.sometimes import SOMETIMES
     from dynamo.sim.campaigns.tally import Tally
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
-    profile = ENTRIES[plant].within(profile) if plant else profile
+    profile = BUGS[plant].profile_for(profile) if plant else profile
     # Only the default profile, with no injected bug, is expected to reach the rare states.
     tally = Tally(SOMETIMES, demanding=profile == "default" and not plant)
     shell.notify(f"seeds from {chosen.start}, profile {profile}, {commit()}")
@@ -176,7 +176,7 @@ def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> ran
 
 
 def _more(
-    seeds: range, profile: str, plant: str, tally: Tally, until_s: float | None, failures: int
+    seeds: range, profile: str, bug: str, tally: Tally, until_s: float | None, failures: int
 ) -> Callable[[], Job | None]:
     """Return a function that supplies jobs until the seed, time or failure limit is reached."""
     from dynamo.sim.campaigns.jobs import Job
@@ -189,7 +189,7 @@ def _more(
         if seed is None:
             return None
         twice = seed % TWICE_EVERY == 0
-        return Job(seed, profile, plant, twice=twice, digest=twice)
+        return Job(seed, profile, bug, twice=twice, digest=twice)
 
     return more
 
@@ -233,7 +233,7 @@ def _line(tally: Tally, total: int | None, passed_s: float) -> str:
 
 def _failure(outcome: Outcome) -> str:
     more = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
-    more += f" --plant {outcome.plant}" if outcome.plant else ""
+    more += f" --plant {outcome.bug}" if outcome.bug else ""
     return (
         f"FAILED seed {outcome.seed} at {commit()}: {outcome.reason}\n{outcome.story}\n"
         f"full timeline: dynamo sim replay {outcome.seed}{more}\n"
@@ -270,7 +270,7 @@ def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
     dynamo sim zoo hint-erased-on-send     only this one
     """,
 )
-@click.argument("names", nargs=-1, type=PlantName(), metavar="[NAME]...")
+@click.argument("names", nargs=-1, type=BugName(), metavar="[NAME]...")
 @click.option(
     "--seeds",
     "seeds_max",
@@ -326,7 +326,7 @@ def _zoo_table(shell: Shell, hunt: Hunt) -> None:
     rows = []
     for name, quarry in hunt.quarries.items():
         seeds = f"{quarry.seeds}" if quarry.caught else f"> {quarry.ended}"
-        story = show.text(quarry.entry.story, (f"  {quarry.entry.source}", "dim"))
+        story = show.text(quarry.entry.description, (f"  {quarry.entry.source}", "dim"))
         rows.append((name, seeds, quarry.by or "-", story))
     table = show.table(("BUG", ">SEEDS", "BY", "DESCRIPTION AND SOURCE"), rows)
     for column in table.columns[:3]:

@@ -46,24 +46,24 @@ class What(show.ParamType):
 WHAT = click.argument("what", type=What(), metavar="SEED|FILE")
 
 
-def asked(what: int | Path, profile: str, plant: str) -> Job:
+def asked(what: int | Path, profile: str, bug_name: str) -> Job:
     """Return the job for a seed or a regression file."""
-    from dynamo.sim.bugs import ENTRIES
+    from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.jobs import Job
     from dynamo.sim.runs import regress
     from dynamo.sim.runs.profiles import PROFILES
 
     if isinstance(what, int):
-        if not plant:
+        if not bug_name:
             return Job(what, profile, "", PROFILES[profile](what))
-        entry = ENTRIES[plant]
-        return Job(what, entry.within(profile), plant, entry.draw(what, profile))
+        entry = BUGS[bug_name]
+        return Job(what, entry.profile_for(profile), bug_name, entry.draw(what, profile))
     try:
         regression = regress.read(read_text(what), str(what))
     except (regress.NotARegression, EncodingError) as error:
         raise click.UsageError(str(error)) from None
     return Job(
-        regression.draw.seed, regression.draw.profile, plant or regression.plant, regression.draw
+        regression.draw.seed, regression.draw.profile, bug_name or regression.plant, regression.draw
     )
 
 
@@ -102,13 +102,13 @@ def replay(
     the first failing key, up to the failure. The exit code is 1 if an invariant is violated, and 0
     otherwise.
     """
-    from dynamo.sim.bugs import ENTRIES
+    from dynamo.sim.bugs import BUGS
     from dynamo.sim.runs.simulation import run
     from dynamo.sim.runs.story import tell
 
     job = asked(what, profile, plant)
     assert job.draw is not None
-    with ENTRIES[job.plant].planted() if job.plant else contextlib.nullcontext():
+    with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
         report = run(job.draw, logging=True)
     chosen = _key(report, key)
     story = tell(report.world, chosen, last).splitlines() if report.violations or key else []
@@ -143,7 +143,7 @@ def _replayed(report: Report, job: Job, key: bytes, story: list[str]) -> dict[st
     return {
         "seed": report.draw.seed,
         "commit": commit(),
-        "plant": job.plant,
+        "plant": job.bug,
         "digest": report.digest,
         "violations": [
             {"number": number, "key": named(key), "text": text}
@@ -160,8 +160,8 @@ def _replayed(report: Report, job: Job, key: bytes, story: list[str]) -> dict[st
 
 def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list[str]) -> None:
     shell.print(report.draw.story())
-    if job.plant:
-        shell.print(f"  planted: {job.plant}")
+    if job.bug:
+        shell.print(f"  planted: {job.bug}")
     ops = ", ".join(f"{count:,} {status}" for status, count in report.ops.items())
     shell.print(
         f"  {report.simulated_ms / 1000:,.1f} s, {report.events:,} events, {ops}; "
@@ -349,7 +349,7 @@ def _regression(
         date=date.today().isoformat(),
         draw=shrinker.best,
         digest=last.digest,
-        plant=job.plant,
+        plant=job.bug,
     )
 
 

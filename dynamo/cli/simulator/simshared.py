@@ -35,18 +35,18 @@ class Profile(show.ParamType):
         return str(value)
 
 
-class PlantName(show.ParamType):
-    """The name of an injected bug in the zoo."""
+class BugName(show.ParamType):
+    """The name of an injected bug."""
 
     name = "plant"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         from difflib import get_close_matches
 
-        from dynamo.sim.bugs import ENTRIES
+        from dynamo.sim.bugs import BUGS
 
-        if value and value not in ENTRIES:
-            close = get_close_matches(value, ENTRIES, 3, 0.3)
+        if value and value not in BUGS:
+            close = get_close_matches(value, BUGS, 3, 0.3)
             hint = f"did you mean {' or '.join(close)}? " if close else ""
             self.fail(
                 f"{value!r} is not in the zoo; {hint}`dynamo sim zoo` lists the known bugs",
@@ -73,7 +73,7 @@ PROFILE = click.option(
 )
 PLANT = click.option(
     "--plant",
-    type=PlantName(),
+    type=BugName(),
     default="",
     metavar="NAME",
     help="Inject this bug from `dynamo sim zoo`, to see how it is detected.",

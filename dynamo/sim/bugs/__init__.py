@@ -1,15 +1,15 @@
-"""The bug zoo: bugs injected into the production code, one at a time, to test the simulator.
+"""Bugs that are injected into the production code, one at a time, to test the simulator.
 
-A simulator can pass because its faults miss a rare state or its oracle lacks a check. The zoo
-contains known bugs from similar stores and from this project, and a campaign must detect each.
+A simulator can pass because its faults miss a rare state or its oracle lacks a check. This package
+has known bugs from similar stores and from this project, and a campaign must detect each.
 
-    from dynamo.sim import zoo
-    entry = zoo.ENTRIES["hint-erased-on-send"]
-    zoo.hunt(entry, seeds_max=300)     Catch(seeds=2, number="I12", seed=1, text=...)
-    with entry.planted():
+    from dynamo.sim import bugs
+    bug = bugs.BUGS["hint-erased-on-send"]
+    bugs.search(bug, seeds_max=300)    Detection(seeds=2, number="I12", seed=1, text=...)
+    with bug.injected():
         run(1)
 
-An undetected entry is either harmless and should be removed, or reveals a gap in the simulator.
+An undetected bug is either harmless and should be removed, or reveals a gap in the simulator.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from dynamo.sim.bugs import (
     slow_links,
     watches,
 )
-from dynamo.sim.bugs.entry import Entry, Patcher
+from dynamo.sim.bugs.entry import InjectedBug, Patcher
 from dynamo.sim.runs.simulation import Draw, Report, run
 
-__all__ = ["ENTRIES", "Catch", "Entry", "Patcher", "hunt", "provoke"]
+__all__ = ["BUGS", "Detection", "InjectedBug", "Patcher", "run_with_bug", "search"]
 
 SEEDS_MAX = 300
 
-ENTRIES: dict[str, Entry] = {
+BUGS: dict[str, InjectedBug] = {
     entry.name: entry
     for module in (
         dots,
@@ -65,8 +65,8 @@ ENTRIES: dict[str, Entry] = {
 }
 
 
-class Catch(NamedTuple):
-    """How an entry was caught."""
+class Detection(NamedTuple):
+    """How an injected bug was caught."""
 
     seeds: int  # how many seeds it took, this one included
     number: str  # the first violated invariant
@@ -74,22 +74,22 @@ class Catch(NamedTuple):
     text: str  # the oracle's description
 
 
-def hunt(
-    entry: Entry, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
-) -> Catch | None:
+def search(
+    entry: InjectedBug, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
+) -> Detection | None:
     """Run seeds with the bug injected until one detects it. Return None if none does."""
     for seed in range(start, start + seeds_max):
         drawn = entry.draw(seed, profile)
-        number, text = provoke(entry, drawn)
+        number, text = run_with_bug(entry, drawn)
         # A seed that also fails without the bug proves nothing.
-        if entry.is_shown_by(number, text) and not run(drawn, brief=True).violations:
-            return Catch(seed - start + 1, number, seed, text)
+        if entry.explains(number, text) and not run(drawn, brief=True).violations:
+            return Detection(seed - start + 1, number, seed, text)
     return None
 
 
-def provoke(entry: Entry, drawn: Draw) -> tuple[str, str]:
+def run_with_bug(entry: InjectedBug, drawn: Draw) -> tuple[str, str]:
     """Run a scenario with the bug injected, and return its first violation and report."""
-    with entry.planted():
+    with entry.injected():
         report = run(drawn, brief=True, tracing=entry.twice)
         if report.violations:
             first = report.violations[0]

@@ -1,7 +1,7 @@
 """Registers named bugs and patches them into the production code.
 
     @bug("H1: a lost message is a lost write", "I12", "I9")
-    def hint_erased_on_send(patcher: Plant) -> None:
+    def hint_erased_on_send(patcher: Patcher) -> None:
         patcher.set(HintDelivery, "_deliver", ...)
 
 The function's docstring describes the bug. While injected, a bug replaces attributes of classes and
@@ -60,77 +60,79 @@ def _parameters(function: Any) -> list[str]:
     return [] if any(one.kind is one.VAR_POSITIONAL for one in taken) else [x.name for x in taken]
 
 
-Planting = Callable[[Patcher], None]
+Patch = Callable[[Patcher], None]
 
 # A patch that no longer fits the code raises one of these, which proves nothing.
-MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
+PATCH_ERRORS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
 
 
-class Entry(NamedTuple):
+class InjectedBug(NamedTuple):
     """An injectable bug. `source` names the rule that it breaks or where it has occurred."""
 
     name: str
-    story: str
+    description: str
     source: str
-    breaks: tuple[str, ...]  # invariants that may be the first to be violated
-    planting: Planting
+    invariants: tuple[str, ...]  # invariants that may be the first to be violated
+    patch: Patch
     twice: bool = False  # detected only by running a seed twice
     near: Needs = EVERYDAY  # tailors a scenario to trigger this bug
     rare: bool = False  # ordinary seeds rarely trigger it, so always use the tailored scenario
     profile: str = ""  # the only profile that can trigger it; "" for any
 
-    def within(self, profile: str) -> str:
+    def profile_for(self, profile: str) -> str:
         """Return the profile to use for this bug, given the requested one."""
         return self.profile or profile
 
     def draw(self, seed: int, profile: str = "default") -> Draw:
         """Return the scenario that a seed runs when searching for this bug."""
-        return self.element(seed) if self.rare else PROFILES[self.within(profile)](seed)
+        return self.tailored(seed) if self.rare else PROFILES[self.profile_for(profile)](seed)
 
-    def element(self, seed: int) -> Draw:
+    def tailored(self, seed: int) -> Draw:
         """Return a scenario tailored to trigger this bug."""
         return self.near(short(seed))
 
-    def is_shown_by(self, number: str, text: str) -> bool:
+    def explains(self, number: str, text: str) -> bool:
         """Return whether a violation results from the bug itself rather than a faulty patch."""
-        return number in self.breaks and not any(misfit in text for misfit in MISFITS)
+        return number in self.invariants and not any(error in text for error in PATCH_ERRORS)
 
     @contextmanager
-    def planted(self) -> Iterator[None]:
+    def injected(self) -> Iterator[None]:
         """Inject the bug for the duration of a `with` block."""
         patcher = Patcher()
         try:
-            self.planting(patcher)
+            self.patch(patcher)
             yield
         finally:
             patcher.clear()
 
 
 class BugRegistry:
-    """The entries of one module, in definition order."""
+    """The injected bugs of one module, in definition order."""
 
     def __init__(self, profile: str = "") -> None:
-        """`profile` is the profile in which all entries are hunted, or "" for any."""
-        self.entries: list[Entry] = []
+        """`profile` is the profile in which to search for all of them, or "" for any."""
+        self.entries: list[InjectedBug] = []
         self._profile = profile
 
     def __call__(
         self,
         source: str,
-        *breaks: str,
+        *invariants: str,
         twice: bool = False,
         near: Needs = EVERYDAY,
         rare: bool = False,
-    ) -> Callable[[Planting], Planting]:
-        def keep(planting: Planting) -> Planting:
-            name = planting.__name__.replace("_", "-")
-            story = " ".join((planting.__doc__ or "").split())
+    ) -> Callable[[Patch], Patch]:
+        def register(patch: Patch) -> Patch:
+            name = patch.__name__.replace("_", "-")
+            description = " ".join((patch.__doc__ or "").split())
             self.entries.append(
-                Entry(name, story, source, breaks, planting, twice, near, rare, self._profile)
+                InjectedBug(
+                    name, description, source, invariants, patch, twice, near, rare, self._profile
+                )
             )
-            return planting
+            return patch
 
-        return keep
+        return register
 
 
 class SameBytes(random.Random):

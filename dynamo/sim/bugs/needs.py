@@ -1,7 +1,7 @@
 """Small scenarios that trigger one injected bug quickly.
 
 Ordinary seeds trigger a bug only by chance, and any change to the core changes which seed does. For
-tests, each zoo entry therefore declares the conditions that it needs and gets a scenario that
+tests, each bug therefore declares the conditions that it needs and gets a scenario that
 repeats them for a second or two:
 
     near("wipe", every_ms=40, keys=12)      disks are lost one after the other, under many keys

@@ -34,7 +34,7 @@ from typing import IO, Self
 import msgspec
 
 from dynamo.core.base import groups
-from dynamo.sim.bugs import ENTRIES
+from dynamo.sim.bugs import BUGS
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.runs.simulation import run
 
@@ -51,7 +51,7 @@ HASH_SEEDS = 4_294_967_295  # the maximum PYTHONHASHSEED
 def perform(job: Job) -> Outcome:
     """Run a job in this process."""
     began_s = time.process_time()
-    with ENTRIES[job.plant].planted() if job.plant else contextlib.nullcontext():
+    with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
         report = run(job.drawn(), tracing=job.digest or job.twice, brief=job.brief)
         cpu_s = time.process_time() - began_s
         failed = bool(report.violations)
@@ -74,7 +74,7 @@ def perform(job: Job) -> Outcome:
             draw=report.draw.story() if failed else "",
             story=report.story() if failed and job.story else "",
             profile=job.profile,
-            plant=job.plant,
+            bug=job.bug,
         )
 
 
@@ -297,7 +297,7 @@ def _failed(job: Job, failure: str, story: str) -> Outcome:
         draw=drawn.story(),
         story=f"{drawn.story()}\n{story}",
         profile=job.profile,
-        plant=job.plant,
+        bug=job.bug,
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from dynamo.sim.bugs import ENTRIES, Entry
+from dynamo.sim.bugs import BUGS, InjectedBug
 from dynamo.sim.campaigns.jobs import Job, Outcome
 
 # The invariants that runs check. Each must be the first to report some injected bug, because a
@@ -48,7 +48,7 @@ INVARIANTS = (
 class Quarry:
     """One injected bug and the progress of the search for it."""
 
-    entry: Entry
+    entry: InjectedBug
     next_seed: int = 0
     ended: int = 0
     caught: Outcome | None = None
@@ -70,7 +70,7 @@ class Quarry:
 
 @dataclass(slots=True)
 class Hunt:
-    """Searches for all zoo entries, or the named ones, with a limit on seeds per entry."""
+    """Searches for all injected bugs, or the named ones, with a limit on seeds per bug."""
 
     names: Sequence[str] = ()
     seeds_max: int = 300
@@ -79,7 +79,7 @@ class Hunt:
     quarries: dict[str, Quarry] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.quarries = {name: Quarry(ENTRIES[name]) for name in self.names or ENTRIES}
+        self.quarries = {name: Quarry(BUGS[name]) for name in self.names or BUGS}
 
     def more(self) -> Job | None:
         """Return the next job, preferring an uncaught bug that no worker is running."""
@@ -93,15 +93,15 @@ class Hunt:
         quarry = next((quarry for quarry in loose if not quarry.running), loose[0])
         seed = quarry.next_seed
         quarry.next_seed += 1
-        entry, profile = quarry.entry, quarry.entry.within(self.profile)
+        entry, profile = quarry.entry, quarry.entry.profile_for(self.profile)
         draw = entry.draw(seed, profile) if entry.rare else None
         return Job(seed, profile, entry.name, draw, story=False, twice=entry.twice, brief=True)
 
     def add(self, outcome: Outcome) -> None:
-        quarry = self.quarries[outcome.plant]
+        quarry = self.quarries[outcome.bug]
         quarry.ended += 1
         number, _, text = next(iter(outcome.violations), ("", "", ""))
-        if quarry.entry.is_shown_by(number, text) and (
+        if quarry.entry.explains(number, text) and (
             quarry.caught is None or outcome.seed < quarry.caught.seed
         ):
             quarry.caught = outcome
@@ -124,7 +124,7 @@ class Hunt:
 
     @property
     def idle(self) -> list[str]:
-        """The invariants that never reported a bug first. Empty unless the whole zoo ran."""
+        """The invariants that never reported a bug first. Empty unless all bugs were run."""
         return [number for number in INVARIANTS if number not in self.first_by and not self.names]
 
     @property
@@ -153,9 +153,9 @@ class Hunt:
             "entries": [
                 {
                     "name": name,
-                    "story": quarry.entry.story,
+                    "story": quarry.entry.description,
                     "source": quarry.entry.source,
-                    "breaks": list(quarry.entry.breaks),
+                    "breaks": list(quarry.entry.invariants),
                     "caught": quarry.caught is not None,
                     "seeds": quarry.seeds or None,
                     "tried": quarry.ended,

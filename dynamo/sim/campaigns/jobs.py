@@ -24,12 +24,12 @@ class Job:
 
     seed: int
     profile: str = "default"
-    plant: str = ""  # the zoo bug to inject in this run
+    bug: str = ""  # the bug to inject in this run
     draw: Draw | None = None
     story: bool = True  # produce a timeline on failure, which costs a second run
     twice: bool = False  # run it in two processes, and compare
     digest: bool = True  # hash all events; a campaign needs this only for the runs it compares
-    brief: bool = False  # stop at the first violation, which is enough for a hunt
+    brief: bool = False  # stop at the first violation, which is enough to detect a bug
 
     def drawn(self) -> Draw:
         return PROFILES[self.profile](self.seed) if self.draw is None else self.draw
@@ -56,7 +56,7 @@ class Outcome:
     story: str = ""  # the failure report
     twice: bool = False  # it ran in two processes
     profile: str = "default"
-    plant: str = ""
+    bug: str = ""
 
     @property
     def numbers(self) -> list[str]:
