@@ -134,7 +134,7 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
     draws = [in_turn(number) for number in range(60)]
     draws += [PROFILES[name](number) for name in ("returns", "clones") for number in range(8)]
     # One setup per injected bug.
-    made_for = {id(entry.near): entry for entry in bugs.BUGS.values()}
+    made_for = {id(entry.trigger): entry for entry in bugs.BUGS.values()}
     draws += [entry.tailored(number) for number, entry in enumerate(made_for.values())]
     lines = core_lines()
     with lines:

@@ -46,9 +46,9 @@ EVERY_INVARIANT = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
 
 
 @cache
-def clean(near: needs.Needs, seed: int) -> bool:
+def clean(trigger: needs.Trigger, seed: int) -> bool:
     """Return whether the seed passes without the bug. If not, its failure proves nothing."""
-    return not run(near(short(seed)), tracing=False, brief=True).violations
+    return not run(trigger(short(seed)), tracing=False, brief=True).violations
 
 
 def seen(name: str) -> str:
@@ -56,7 +56,7 @@ def seen(name: str) -> str:
     entry = bugs.BUGS[name]
     for seed in range(TRIED_MAX):
         number, text = bugs.run_with_bug(entry, entry.tailored(seed))
-        if entry.explains(number, text) and clean(entry.near, seed):
+        if entry.explains(number, text) and clean(entry.trigger, seed):
             return number
     return ""
 

@@ -15,7 +15,7 @@ from dynamo.core.coordinator import writes
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import DYING, LOSSY, RACES, near
+from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, LOSSY, RACES, scenario_with
 from dynamo.sim.clients import acts
 from dynamo.sim.clients.workload import Client
 from dynamo.sim.hardware.network import Weather
@@ -26,7 +26,7 @@ bug = BugRegistry()
 @bug(
     "jepsen: 'failed' of a write that succeeded",
     "I2",
-    near=near("kill", r=1, w=3, strictly=True, sloppy=False),
+    trigger=scenario_with("kill", r=1, w=3, strictly=True, sloppy=False),
 )
 def timeout_passes_for_a_refusal(patcher: Patcher) -> None:
     """The client reports a put as not applied when its coordinator timed out."""
@@ -38,7 +38,7 @@ def timeout_passes_for_a_refusal(patcher: Patcher) -> None:
     patcher.set(Engine, "_refused", refused)
 
 
-@bug("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
+@bug("CL1", "I2", trigger=scenario_with("after", "sending", every_ms=40, tries=1))
 def broken_connection_proves_nothing_was_done(patcher: Patcher) -> None:
     """The client reports a put as not applied when its coordinator crashed."""
     real = Engine.lost
@@ -54,7 +54,14 @@ def broken_connection_proves_nothing_was_done(patcher: Patcher) -> None:
     patcher.set(Engine, "lost", lost)
 
 
-@bug("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
+@bug(
+    "CL3, riak-python-client#425",
+    "I1",
+    "I2",
+    "I14",
+    "I6",
+    trigger=scenario_with("slow", weather=LOSSY),
+)
 def late_answer_given_to_the_next(patcher: Patcher) -> None:
     """A late response is delivered to a different request."""
     real = Engine.handle
@@ -81,7 +88,7 @@ def deadline_forgotten(patcher: Patcher) -> None:
     patcher.set(Engine, "_expire", lambda self, now_ms, op: None)
 
 
-@bug("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
+@bug("D5: an id names one put", "I14", "I2", "I12", "I6", trigger=RACES)
 def put_ids_shared_by_clients(patcher: Patcher) -> None:
     """Every client numbers its puts from one, so put ids collide."""
     real = Engine.__init__
@@ -93,7 +100,7 @@ def put_ids_shared_by_clients(patcher: Patcher) -> None:
     patcher.set(Engine, "__init__", init)
 
 
-@bug("D5: a retry that is a new request", "I4", "I3", near=DYING)
+@bug("D5: a retry that is a new request", "I4", "I3", trigger=COORDINATOR_CRASHES)
 def retried_under_another_id(patcher: Patcher) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Attempt.message, Client._note_attempt
@@ -122,7 +129,7 @@ def retried_under_another_id(patcher: Patcher) -> None:
 # --- Validation and merging -----------------------------------------------------------------------
 
 
-@bug("D4: a client may send any bytes", "D4", near=RACES)
+@bug("D4: a client may send any bytes", "D4", trigger=RACES)
 def contexts_not_checked(patcher: Patcher) -> None:
     """Contexts are accepted without checking their origin or key."""
     real = context.unseal
@@ -136,7 +143,7 @@ def contexts_not_checked(patcher: Patcher) -> None:
     patcher.set(writes, "unseal", unseal)
 
 
-@bug("an expired value must not be returned", "I3", near=near(mortal=0.5))
+@bug("an expired value must not be returned", "I3", trigger=scenario_with(mortal=0.5))
 def expired_shown(patcher: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
     patcher.set(
@@ -152,14 +159,14 @@ def expired_shown(patcher: Patcher) -> None:
     "I14",
     "N0",
     "D1",
-    near=near(encode=True, weather=Weather(corrupt=0.05)),
+    trigger=scenario_with(encode=True, weather=Weather(corrupt=0.05)),
 )
 def frames_not_checked(patcher: Patcher) -> None:
     """Frame checksums are not verified."""
     patcher.set(frames, "crc32", lambda body: 0)
 
 
-@bug("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
+@bug("I8: jepsen set-full", "I8", trigger=scenario_with(weights={"set": 1}))
 def merge_function_drops(patcher: Patcher) -> None:
     """A merge function discards one side of a conflict."""
 

@@ -12,15 +12,15 @@ from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LOSSY, near
+from dynamo.sim.bugs.needs import LOSSY, scenario_with
 
 bug = BugRegistry("conditions")
 
-RACING = near(weights={"race": 1}, clients=2, load_ms=600)
-CLEARING = near(weights={"clear": 1}, clients=2, load_ms=600)
+RACING = scenario_with(weights={"race": 1}, clients=2, load_ms=600)
+CLEARING = scenario_with(weights={"clear": 1}, clients=2, load_ms=600)
 
 
-@bug("I17: check, then act", "I17", near=RACING)
+@bug("I17: check, then act", "I17", trigger=RACING)
 def condition_checked_only_by_the_client(patcher: Patcher) -> None:
     """A conditional write is sent as an ordinary put, so every racing call succeeds."""
     real = conditional.put_if_same
@@ -34,20 +34,25 @@ def condition_checked_only_by_the_client(patcher: Patcher) -> None:
     patcher.set(conditional, "put_if_same", put_if_same)
 
 
-@bug("I17: expiry does not change the context", "I17", near=RACING)
+@bug("I17: expiry does not change the context", "I17", trigger=RACING)
 def missing_value_matches(patcher: Patcher) -> None:
     """`if_match` accepts a key whose value has expired or been deleted."""
     real = conditional._matches
     patcher.set(conditional, "_matches", lambda read, etag: not read.values or real(read, etag))
 
 
-@bug("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)
+@bug(
+    "I17: unknown outcomes",
+    "I17",
+    trigger=scenario_with(weights={"race": 1}, weather=LOSSY),
+    rare=True,
+)
 def unknown_outcome_reported_as_failed_condition(patcher: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
     patcher.set(conditional, "_is_stored", lambda op: isinstance(response_of(op), m.PutOk))
 
 
-@bug("I1: concurrent writes survive delete_all", "I1", "I6", near=CLEARING)
+@bug("I1: concurrent writes survive delete_all", "I1", "I6", trigger=CLEARING)
 def delete_all_removes_newer_writes(patcher: Patcher) -> None:
     """After a conflict, `delete_all` reads the key again and deletes whatever it finds."""
     real = clearing.delete_scanned
@@ -63,7 +68,7 @@ def delete_all_removes_newer_writes(patcher: Patcher) -> None:
     patcher.set(clearing, "delete_scanned", delete_scanned)
 
 
-@bug("I17: a new sibling does not replace the old value", "I17", near=CLEARING)
+@bug("I17: a new sibling does not replace the old value", "I17", trigger=CLEARING)
 def delete_all_skips_conflicts(patcher: Patcher) -> None:
     """`delete_all` skips a key that gained a sibling, leaving the scanned value in place."""
     real = clearing.delete_scanned

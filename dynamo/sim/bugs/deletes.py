@@ -18,7 +18,7 @@ from dynamo.sim.runs.profiles import Draw, deletes, returns
 bug = BugRegistry("deletes")
 
 
-def absent(drawn: Draw) -> Draw:
+def long_outages(drawn: Draw) -> Draw:
     """Nodes take turns being down for longer than tombstone collection takes."""
     return replace(
         deletes(drawn.seed),
@@ -30,7 +30,7 @@ def absent(drawn: Draw) -> Draw:
     )
 
 
-def restored(drawn: Draw) -> Draw:
+def disk_rollbacks(drawn: Draw) -> Draw:
     """Disks are rolled back to before a tombstone collection."""
     drawn = deletes(drawn.seed)
     return replace(
@@ -45,12 +45,12 @@ def restored(drawn: Draw) -> Draw:
     )
 
 
-def coming_back(drawn: Draw) -> Draw:
+def removed_node_returns(drawn: Draw) -> Draw:
     """A node that was cut off is removed, and comes back."""
     return replace(returns(drawn.seed), kinds=())
 
 
-def working(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
+def clients_with(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
     """Change the habits of every client except the loner."""
     return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
 
@@ -58,11 +58,11 @@ def working(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
 def with_old_contexts(drawn: Draw) -> Draw:
     """One node coordinates all requests, and clients write with stale contexts."""
     drawn = deletes(drawn.seed)
-    habits = working(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
+    habits = clients_with(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
     return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=habits)
 
 
-@bug("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
+@bug("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", trigger=long_outages)
 def collected_by_grace_seconds(patcher: Patcher) -> None:
     """Each replica purges old tombstones without consulting the others."""
 
@@ -74,7 +74,7 @@ def collected_by_grace_seconds(patcher: Patcher) -> None:
     patcher.set(TombstoneGC, "run", run)
 
 
-@bug("Y3, riak_kv#1777", "I3", "I1", near=absent)
+@bug("Y3, riak_kv#1777", "I3", "I1", trigger=long_outages)
 def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     """Tombstone collection ignores unreachable replicas and their pending hints."""
     ask, advance_page, may_collect = (
@@ -95,7 +95,7 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
         advance_page(self, page, now_ms)
 
     def _may_collect(self: TombstoneGC, *epoch: int) -> bool:
-        state, self._detector = self._detector, _Sunny()  # type: ignore[assignment]
+        state, self._detector = self._detector, _AlwaysUp()  # type: ignore[assignment]
         try:
             return may_collect(self, *epoch)
         finally:
@@ -109,14 +109,14 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
 
 
-class _Sunny:
+class _AlwaysUp:
     """A failure detector that reports every node as up."""
 
     def state(self, name: str) -> str:
         return "up"
 
 
-@bug("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
+@bug("Y1, scylladb#23712", "I3", "I1", "I9", trigger=long_outages)
 def collected_while_a_hint_lives(patcher: Patcher) -> None:
     """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
@@ -132,19 +132,27 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
     patcher.set(Hints, "has_pending", lambda self, partition: False)
 
 
-@bug("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
+@bug("Y5, riak_kv#679", "I3", "I1", "I5", trigger=disk_rollbacks, rare=True)
 def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
     patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
 
 
-@bug("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
+@bug(
+    "Y6: a removed node may come back",
+    "I3",
+    "I1",
+    "I4",
+    "I5",
+    trigger=removed_node_returns,
+    rare=True,
+)
 def removed_node_believed(patcher: Patcher) -> None:
     """Replicas keep no record of purged keys, so a removed node resurrects them."""
     patcher.set(DeletionLog, "record_purge", lambda self, storage_key, obj: None)
 
 
-@bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
+@bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", trigger=with_old_contexts)
 def old_actor_continued(patcher: Patcher) -> None:
     """An actor resumes its counter from a stale context."""
     patcher.set(RetiredActors, "note_reappearance", lambda self, actor, n, may_be_purged: True)

@@ -21,7 +21,14 @@ from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
-from dynamo.sim.bugs.needs import BLINDLY, FALLS, LONELY, RACES, UNREPAIRED, near
+from dynamo.sim.bugs.needs import (
+    BLIND_WRITES,
+    CRASHES,
+    RACES,
+    UNDER_REPLICATED,
+    UNREPAIRED,
+    scenario_with,
+)
 
 bug = BugRegistry()
 
@@ -32,7 +39,9 @@ bug = BugRegistry()
     "I1",
     "I4",
     "I6",
-    near=near("wipe", every_ms=40, longest_ms=20, keys=12, weights=BLINDLY, forced=UNREPAIRED),
+    trigger=scenario_with(
+        "wipe", every_ms=40, longest_ms=20, keys=12, weights=BLIND_WRITES, forced=UNREPAIRED
+    ),
 )
 def actor_survives_its_disk(patcher: Patcher) -> None:
     """A wiped node reuses its old actors and counts from zero."""
@@ -45,7 +54,7 @@ def actor_survives_its_disk(patcher: Patcher) -> None:
 
     patcher.set(Node, "__init__", init)
     patcher.set(Replica, "assign_dot", _with_same_bytes(real_mint, lambda partition: True))
-    _never_notice_amnesia(patcher)
+    _ignore_lost_dots(patcher)
 
 
 @bug(
@@ -53,7 +62,7 @@ def actor_survives_its_disk(patcher: Patcher) -> None:
     "D1",
     "I1",
     "I12",
-    near=near("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
+    trigger=scenario_with("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
 )
 def stand_in_counts_on(patcher: Patcher) -> None:
     """A fallback node reuses an actor after delivering and deleting its hint."""
@@ -69,7 +78,9 @@ def stand_in_counts_on(patcher: Patcher) -> None:
     "D1",
     "I1",
     "I6",
-    near=near("forget", every_ms=20, longest_ms=10, keys=12, weights=BLINDLY, forced=UNREPAIRED),
+    trigger=scenario_with(
+        "forget", every_ms=20, longest_ms=10, keys=12, weights=BLIND_WRITES, forced=UNREPAIRED
+    ),
     rare=True,
 )
 def actor_survives_its_row(patcher: Patcher) -> None:
@@ -79,7 +90,7 @@ def actor_survives_its_row(patcher: Patcher) -> None:
         "assign_dot",
         _with_same_bytes(Replica.assign_dot, lambda partition: partition != HINT_PARTITION),
     )
-    _never_notice_amnesia(patcher)
+    _ignore_lost_dots(patcher)
 
 
 @bug(
@@ -88,8 +99,13 @@ def actor_survives_its_row(patcher: Patcher) -> None:
     "I1",
     "I12",
     "I6",
-    near=near(
-        "torn", every_ms=30, longest_ms=30, keys=8, weights=BLINDLY, forced=(("repair lost", 0.7),)
+    trigger=scenario_with(
+        "torn",
+        every_ms=30,
+        longest_ms=30,
+        keys=8,
+        weights=BLIND_WRITES,
+        forced=(("repair lost", 0.7),),
     ),
 )
 def unclean_start_unnoticed(patcher: Patcher) -> None:
@@ -109,13 +125,13 @@ def unclean_start_unnoticed(patcher: Patcher) -> None:
     "I1",
     "I12",
     "I6",
-    near=near(
+    trigger=scenario_with(
         "before",
         every_ms=30,
         longest_ms=30,
         keys=4,
-        weights=BLINDLY,
-        forced=LONELY,
+        weights=BLIND_WRITES,
+        forced=UNDER_REPLICATED,
         exchange_ms=100_000,
     ),
 )
@@ -138,7 +154,9 @@ def power_cut_unnoticed(patcher: Patcher) -> None:
     "I6",
     "I4",
     # Frequent boot number increments, so that an old copy lacks some.
-    near=near("relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLINDLY),
+    trigger=scenario_with(
+        "relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLIND_WRITES
+    ),
     rare=True,
 )
 def rollback_unnoticed(patcher: Patcher) -> None:
@@ -146,16 +164,16 @@ def rollback_unnoticed(patcher: Patcher) -> None:
     patcher.set(
         RollbackDetector, "_on_other_boot", lambda self, held, now_ms: self._begin(held.number + 1)
     )
-    _never_notice_amnesia(patcher)  # which would nearly always prevent the failure
+    _ignore_lost_dots(patcher)  # which would nearly always prevent the failure
 
 
-@bug("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
+@bug("D1, riak_kv#1865", "D1", "I1", "I12", "I6", trigger=CRASHES)
 def actors_named_alike(patcher: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
     patcher.set(ReplicaIdentity, "prefix", lambda self, partition: b"always")
     patcher.set(Replica, "assign_dot", _with_same_bytes(Replica.assign_dot, lambda partition: True))
     patcher.set(ReplicaIdentity, "retire", lambda self, partition, why: None)
-    _never_notice_amnesia(patcher)
+    _ignore_lost_dots(patcher)
 
 
 def _with_same_bytes(real: Any, where: Any) -> Any:
@@ -172,7 +190,7 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
     return mint
 
 
-def _never_notice_amnesia(patcher: Patcher) -> None:
+def _ignore_lost_dots(patcher: Patcher) -> None:
     patcher.set(Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False)
     patcher.set(Replica, "detect_reused_dot", lambda self, mine, theirs, actor: 0)
 
@@ -180,7 +198,7 @@ def _never_notice_amnesia(patcher: Patcher) -> None:
 # --- Contexts -------------------------------------------------------------------------------------
 
 
-@bug("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
+@bug("D4: a context covers only what was shown", "I6", "I1", "I4", trigger=CRASHES)
 def siblings_kept_from_the_writer(patcher: Patcher) -> None:
     """A put's response covers siblings that it omits, so the next put overwrites them unread."""
     real = Fanout._respond
@@ -195,7 +213,7 @@ def siblings_kept_from_the_writer(patcher: Patcher) -> None:
     patcher.set(Fanout, "_respond", answer)
 
 
-@bug("D4", "I6", "I1", near=RACES)
+@bug("D4", "I6", "I1", trigger=RACES)
 def context_newer_than_its_values(patcher: Patcher) -> None:
     """A read returns its values with the context of a newer version of the row."""
     real = Visibility.seal_context
@@ -207,7 +225,7 @@ def context_newer_than_its_values(patcher: Patcher) -> None:
     patcher.set(Visibility, "seal_context", sealed)
 
 
-@bug("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
+@bug("riak_kv#746: sibling explosion", "I4", "I3", trigger=RACES)
 def nothing_superseded(patcher: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     patcher.set(dvv, "discard", lambda clock, context: clock)
@@ -216,14 +234,14 @@ def nothing_superseded(patcher: Patcher) -> None:
     )  # it bypasses `discard`
 
 
-@bug("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
+@bug("wall clocks do not say which write had seen which", "I6", "I1", "I4", trigger=RACES)
 def last_write_wins(patcher: Patcher) -> None:
     """A read returns only the latest sibling, with a context that covers them all."""
     real = Visibility.live_values
     patcher.set(Visibility, "live_values", lambda self, clock: real(self, clock)[:1])
 
 
-@bug("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)
+@bug("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", trigger=RACES)
 def only_the_new_value_replicated(patcher: Patcher) -> None:
     """Replicas get the new value under its dot, and not the whole clock."""
     real = Fanout._message
@@ -240,7 +258,7 @@ def only_the_new_value_replicated(patcher: Patcher) -> None:
     patcher.set(Fanout, "_message", message)
 
 
-@bug("D2", "I6", "I1", "I12", "I9", near=RACES)
+@bug("D2", "I6", "I1", "I12", "I9", trigger=RACES)
 def one_sibling_per_actor(patcher: Patcher) -> None:
     """A merge keeps one value per actor, losing concurrent writes through one coordinator."""
     real = dvv._sync
@@ -253,7 +271,7 @@ def one_sibling_per_actor(patcher: Patcher) -> None:
     patcher.set(dvv, "_sync", sync)
 
 
-@bug("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
+@bug("D2; riak_kv#1094", "I3", "I4", "I9", trigger=CRASHES)
 def superseded_values_return(patcher: Patcher) -> None:
     """A merge keeps values that one side has superseded."""
 
@@ -299,7 +317,7 @@ def clocks_not_canonical(patcher: Patcher) -> None:
 # --- Deletes --------------------------------------------------------------------------------------
 
 
-@bug("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
+@bug("D4: a delete covers what its client has read", "I6", "I1", trigger=RACES)
 def delete_covers_everything(patcher: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
     real = Writes._resolve_context
@@ -310,7 +328,7 @@ def delete_covers_everything(patcher: Patcher) -> None:
     patcher.set(Writes, "_resolve_context", context)
 
 
-@bug("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
+@bug("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", trigger=RACES)
 def tombstone_dropped_at_once(patcher: Patcher) -> None:
     """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
@@ -329,7 +347,9 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
 # --- Rejections -----------------------------------------------------------------------------------
 
 
-@bug("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
+@bug(
+    "a refusal is certain to have done nothing", "I2", trigger=scenario_with(weights={"change": 1})
+)
 def refused_and_stored(patcher: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
     real = Writes._resolve_context

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from dynamo.sim.bugs.needs import EVERYDAY, Needs
+from dynamo.sim.bugs.needs import DEFAULT_TRIGGER, Trigger
 from dynamo.sim.runs.profiles import PROFILES, Draw, short
 
 _ABSENT = object()
@@ -75,7 +75,7 @@ class InjectedBug(NamedTuple):
     invariants: tuple[str, ...]  # invariants that may be the first to be violated
     patch: Patch
     twice: bool = False  # detected only by running a seed twice
-    near: Needs = EVERYDAY  # tailors a scenario to trigger this bug
+    trigger: Trigger = DEFAULT_TRIGGER  # tailors a scenario to trigger this bug
     rare: bool = False  # ordinary seeds rarely trigger it, so always use the tailored scenario
     profile: str = ""  # the only profile that can trigger it; "" for any
 
@@ -89,7 +89,7 @@ class InjectedBug(NamedTuple):
 
     def tailored(self, seed: int) -> Draw:
         """Return a scenario tailored to trigger this bug."""
-        return self.near(short(seed))
+        return self.trigger(short(seed))
 
     def explains(self, number: str, text: str) -> bool:
         """Return whether a violation results from the bug itself rather than a faulty patch."""
@@ -119,7 +119,7 @@ class BugRegistry:
         source: str,
         *invariants: str,
         twice: bool = False,
-        near: Needs = EVERYDAY,
+        trigger: Trigger = DEFAULT_TRIGGER,
         rare: bool = False,
     ) -> Callable[[Patch], Patch]:
         def register(patch: Patch) -> Patch:
@@ -127,7 +127,15 @@ class BugRegistry:
             description = " ".join((patch.__doc__ or "").split())
             self.entries.append(
                 InjectedBug(
-                    name, description, source, invariants, patch, twice, near, rare, self._profile
+                    name,
+                    description,
+                    source,
+                    invariants,
+                    patch,
+                    twice,
+                    trigger,
+                    rare,
+                    self._profile,
                 )
             )
             return patch

@@ -14,19 +14,19 @@ from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LATE, near
+from dynamo.sim.bugs.needs import LATE, scenario_with
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.runs.profiles import Draw
 
 bug = BugRegistry("expiry")
 
-REWRITING = near(weights={"rewrite": 1}, clients=2, load_ms=300)
-CLEARING = near(
+REWRITING = scenario_with(weights={"rewrite": 1}, clients=2, load_ms=300)
+CLEARING = scenario_with(
     weights={"clear_newest": 1}, nodes=3, wandering=True, weather=LATE, timeout_ms=900, lanes=8
 )
 SHORT_DEADLINES: dict[str, Any] = {"timeout_ms_max": 100, "load_ms": 3_000, "clients": 2}
-CYCLING = near(weights={"cycle": 1}, via="n1", partitions=16, **SHORT_DEADLINES)
-LAGGING = near(
+CYCLING = scenario_with(weights={"cycle": 1}, via="n1", partitions=16, **SHORT_DEADLINES)
+LAGGING = scenario_with(
     "split",
     "kill",
     weights={"cycle": 1},
@@ -39,11 +39,11 @@ LAGGING = near(
 
 def one_node_stops(drawn: Draw) -> Draw:
     """A node is killed after the first keys have been purged."""
-    drawn = near(weights={"cycle": 1}, lanes=16, **SHORT_DEADLINES)(drawn)
+    drawn = scenario_with(weights={"cycle": 1}, lanes=16, **SHORT_DEADLINES)(drawn)
     return replace(drawn, faults=(Fault(1_000 + 50 * (drawn.seed % 8), "kill", "n5", 2_000),))
 
 
-@bug("I20: a permanent key stays permanent", "I20", near=REWRITING)
+@bug("I20: a permanent key stays permanent", "I20", trigger=REWRITING)
 def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     """`modify` gives a permanent key its bucket's default TTL."""
     real = Expiry.of
@@ -52,13 +52,13 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     )
 
 
-@bug("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
+@bug("I1: later writes survive delete_all", "I5", "I1", "I6", trigger=CLEARING, rare=True)
 def delete_all_wins_by_timestamp(patcher: Patcher) -> None:
     """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
     patcher.set(BackdatedDelete, "build", LastWritePut.build)
 
 
-@bug("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)
+@bug("I15: a purge does not lengthen a vector clock", "I15", trigger=CYCLING)
 def purged_actor_replaced(patcher: Patcher) -> None:
     """A key that is written with a context from before its purge gets an additional actor."""
     real = RetiredActors.final
@@ -66,19 +66,19 @@ def purged_actor_replaced(patcher: Patcher) -> None:
     patcher.set(Replica, "unresumable", lambda self, partition, clock, actors: [])
 
 
-@bug("I21: a via client reaches only one node", "I21", near=CYCLING)
+@bug("I21: a via client reaches only one node", "I21", trigger=CYCLING)
 def purge_check_bypasses_via(patcher: Patcher) -> None:
     """A client with `via=` sends its purge check directly to the other nodes."""
     patcher.set(Relayable, "relayable", False)
 
 
-@bug("I21: an unrelated node does not block a session", "I21", near=one_node_stops, rare=True)
+@bug("I21: an unrelated node does not block a session", "I21", trigger=one_node_stops, rare=True)
 def purge_check_needs_every_node(patcher: Patcher) -> None:
     """A session ignores the records of purges, and waits for a node that is down."""
     patcher.set(freshness._PurgeCheck, "_is_proven", False)
 
 
-@bug("I21: a stale replica has not purged the key", "I21", near=LAGGING, rare=True)
+@bug("I21: a stale replica has not purged the key", "I21", trigger=LAGGING, rare=True)
 def missing_version_reported_as_purged(patcher: Patcher) -> None:
     """A node reports every version that it lacks as purged."""
     patcher.set(

@@ -11,7 +11,7 @@ from dynamo.core.coordinator import group_pages, ranges
 from dynamo.core.coordinator.group_pages import KeyPage
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import UNREPAIRED, near
+from dynamo.sim.bugs.needs import UNREPAIRED, scenario_with
 
 bug = BugRegistry("groups")
 
@@ -28,17 +28,17 @@ _LAGGING: dict[str, Any] = {
     "timeout_ms": 60,
     "tries": 1,
 }
-DIVERGED = near(**_LAGGING)
-WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
+DIVERGED = scenario_with(**_LAGGING)
+WIPED = scenario_with("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 
 
-@bug("I18: a listing needs a read quorum", "I18", near=DIVERGED)
+@bug("I18: a listing needs a read quorum", "I18", trigger=DIVERGED)
 def range_listed_by_one_replica(patcher: Patcher) -> None:
     """The coordinator lists only its own keys, and omits those whose writes it missed."""
     patcher.set(ranges, "resolve_level", lambda requested, default, owners: 1)
 
 
-@bug("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)
+@bug("I18: pages end at different keys", "I18", trigger=DIVERGED, rare=True)
 def range_follows_the_longest_page(patcher: Patcher) -> None:
     """Pages are merged up to the furthest replica, skipping keys that only a shorter page lacks."""
     real = group_pages.merged
@@ -51,7 +51,7 @@ def range_follows_the_longest_page(patcher: Patcher) -> None:
     patcher.set(group_pages, "merged", merged)
 
 
-@bug("scylladb/scylladb#9119", "I18", near=DIVERGED)
+@bug("scylladb/scylladb#9119", "I18", trigger=DIVERGED)
 def range_limit_counts_deleted_keys(patcher: Patcher) -> None:
     """The limit counts listed keys, so one that turns out to be deleted shortens the result."""
     real = RangeWalk._read
@@ -65,7 +65,7 @@ def range_limit_counts_deleted_keys(patcher: Patcher) -> None:
     patcher.set(RangeWalk, "_read", _read)
 
 
-@bug("R4: an unsynced replica does not count", "I18", near=WIPED, rare=True)
+@bug("R4: an unsynced replica does not count", "I18", trigger=WIPED, rare=True)
 def range_counts_unsynced_replica(patcher: Patcher) -> None:
     """The page of a replica that has just lost its disk counts toward R."""
     patcher.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))

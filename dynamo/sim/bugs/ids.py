@@ -9,13 +9,13 @@ from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import DYING, FORWARDS, dying
+from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, FORWARDS, crashing
 from dynamo.sim.hardware.network import Weather
 
 bug = BugRegistry()
 
 
-@bug("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
+@bug("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", trigger=FORWARDS)
 def forwarded_again_as_new(patcher: Patcher) -> None:
     """A put forwarded to a second replica is not marked as a retry."""
     real = ForwardOperation.on_timeout
@@ -30,7 +30,13 @@ def forwarded_again_as_new(patcher: Patcher) -> None:
     patcher.set(ForwardOperation, "on_timeout", silent)
 
 
-@bug("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
+@bug(
+    "D5: a retry would become a sibling of its successor",
+    "I4",
+    "I6",
+    "I12",
+    trigger=COORDINATOR_CRASHES,
+)
 def put_ids_not_remembered(patcher: Patcher) -> None:
     """The id of a superseded put is forgotten with its value."""
     patcher.set(PutIds, "remember_all", lambda self, put_ids, partition, storage_key: None)
@@ -40,7 +46,7 @@ def put_ids_not_remembered(patcher: Patcher) -> None:
     "D5: one dot superseded, the other lived on",
     "I4",
     "I3",
-    near=dying(
+    trigger=crashing(
         weather=Weather(jitter_ms=8),
         weights={"modify": 4, "auto": 1, "read": 1},
         keys=1,
@@ -66,7 +72,7 @@ def ids_compared_and_not_dots(patcher: Patcher) -> None:
     patcher.set(Replica, "apply_superseded", settle)
 
 
-@bug("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
+@bug("D5: superseding one dot supersedes the whole put", "I4", "I3", trigger=COORDINATOR_CRASHES)
 def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
     patcher.set(Replica, "_drop_superseded", lambda self, storage_key, clock, ids: clock)

@@ -11,7 +11,15 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import CONTESTED, GIVEN_UP, LEAVING, RACES, REHOUSED, moving, near
+from dynamo.sim.bugs.needs import (
+    CONTESTED,
+    FORCE_REMOVED,
+    LEAVING,
+    NEW_ADDRESS,
+    RACES,
+    moving,
+    scenario_with,
+)
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
 
 bug = BugRegistry("membership")
@@ -25,7 +33,7 @@ bug = BugRegistry("membership")
     "I10",
     "I5",
     "I13",
-    near=CONTESTED,
+    trigger=CONTESTED,
     rare=True,
 )
 def news_never_compared(patcher: Patcher) -> None:
@@ -33,7 +41,7 @@ def news_never_compared(patcher: Patcher) -> None:
     patcher.set(Gossip, "_start_exchange", lambda self, receiver: None)
 
 
-@bug("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
+@bug("G1, R3", "N0", "I10", "I6", "I11", trigger=moving("kill"))
 def register_adopted_and_not_written_down(patcher: Patcher) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
@@ -49,7 +57,7 @@ def register_adopted_and_not_written_down(patcher: Patcher) -> None:
     patcher.set(ClusterState, "adopt", adopt)
 
 
-@bug("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
+@bug("G4, Das et al.: SWIM", "I13", "I10", "I5", trigger=NEW_ADDRESS, rare=True)
 def own_record_not_refuted(patcher: Patcher) -> None:
     """A node that has moved does not refute an equally recent record of its old address."""
     patcher.set(ClusterState, "_refute", lambda self, claimed: False)
@@ -60,7 +68,7 @@ def own_record_not_refuted(patcher: Patcher) -> None:
     "Cassandra: generations from the wall clock, CASSANDRA-10969",
     "I11",
     "I10",
-    near=near("skew", "kill", every_ms=50, clients=1, lanes=1, think_ms=50),
+    trigger=scenario_with("skew", "kill", every_ms=50, clients=1, lanes=1, think_ms=50),
     rare=True,
 )
 def incarnation_from_the_clock(patcher: Patcher) -> None:
@@ -83,7 +91,7 @@ def incarnation_from_the_clock(patcher: Patcher) -> None:
     patcher.set(ClusterState, "_write_own_record", introduced)
 
 
-@bug("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
+@bug("G2; SWIM: a node refutes that it is dead", "I11", "I10", trigger=LEAVING)
 def removed_node_admitted_again(patcher: Patcher) -> None:
     """A removed node refutes its removal with a higher version."""
     real = Gossip._round
@@ -102,13 +110,13 @@ def removed_node_admitted_again(patcher: Patcher) -> None:
 # --- Authorization --------------------------------------------------------------------------------
 
 
-@bug("A3", "I10", near=RACES)
+@bug("A3", "I10", trigger=RACES)
 def last_key_revoked(patcher: Patcher) -> None:
     """The last admin key can be revoked."""
     patcher.set(access, "_check_last_admin", lambda cluster, name: None)
 
 
-@bug("A1", "I10", near=RACES)
+@bug("A1", "I10", trigger=RACES)
 def any_key_speaks_for_any_node(patcher: Patcher) -> None:
     """An access key can be used under any node name."""
 
@@ -121,13 +129,13 @@ def any_key_speaks_for_any_node(patcher: Patcher) -> None:
 # --- Pending hints --------------------------------------------------------------------------------
 
 
-@bug("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
+@bug("H5, CASSANDRA-21217", "I9", trigger=FORCE_REMOVED)
 def hints_of_a_moved_home_dropped(patcher: Patcher) -> None:
     """A hint is deleted if its target has stopped owning the key."""
     patcher.set(HintDelivery, "_targets", lambda self, partition: [])
 
 
-@bug("H5, riak_core#154", "I9", near=GIVEN_UP)
+@bug("H5, riak_core#154", "I9", trigger=FORCE_REMOVED)
 def hints_of_a_removed_home_kept_for_it(patcher: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._reroute_hint

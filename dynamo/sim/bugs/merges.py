@@ -9,7 +9,7 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
 from dynamo.core.values.crdt import MAP, SET, CrdtState, DotStore
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import near
+from dynamo.sim.bugs.needs import scenario_with
 
 bug = BugRegistry()
 
@@ -17,7 +17,9 @@ bug = BugRegistry()
 @bug(
     "T4: a second increment counts",
     "I7",
-    near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
+    trigger=scenario_with(
+        "after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200
+    ),
 )
 def update_repeated_elsewhere(patcher: Patcher) -> None:
     """A client retries a possibly applied CRDT update on another node."""
@@ -36,7 +38,7 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
 @bug(
     "T2: an observed element that is absent was removed",
     "I8",
-    near=near("isolate", nodes=3, apart=True, weights={"tag": 1}),
+    trigger=scenario_with("isolate", nodes=3, apart=True, weights={"tag": 1}),
 )
 def only_what_is_held_is_known(patcher: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
@@ -64,7 +66,7 @@ def _dots(kind: int, store: DotStore) -> list[tuple[bytes, int, int]]:
 @bug(
     "T1: maps merge at every depth",
     "I7",
-    near=near("isolate", nodes=3, apart=True, weights={"fill": 1}),
+    trigger=scenario_with("isolate", nodes=3, apart=True, weights={"fill": 1}),
 )
 def inner_maps_not_merged(patcher: Patcher) -> None:
     """Nested maps are taken from one replica instead of being merged."""
@@ -88,7 +90,7 @@ def inner_maps_not_merged(patcher: Patcher) -> None:
 @bug(
     "a last-write-wins bucket returns one value",
     "I4",
-    near=near("isolate", apart=True, weights={"last": 1}),
+    trigger=scenario_with("isolate", apart=True, weights={"last": 1}),
 )
 def last_write_among_others(patcher: Patcher) -> None:
     """A last-write-wins bucket returns all siblings."""

@@ -19,7 +19,15 @@ from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import AcceptorState, PaxosAttempt
 from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, SLOWLY, moving
+from dynamo.sim.bugs.needs import (
+    CONTESTED,
+    CROSSING_BALLOTS,
+    FORCE_REMOVED,
+    JOINER_LOST,
+    SLOW_MOVES,
+    UNDER_REPLICATED,
+    moving,
+)
 from dynamo.sim.hardware.network import Weather
 
 bug = BugRegistry("membership")
@@ -34,7 +42,7 @@ bug = BugRegistry("membership")
     "I12",
     "I13",
     "I1",
-    near=moving(r=1, w=3, gossip_ms=3_000, forced=(("register lost", 0.3), ("news lost", 0.9))),
+    trigger=moving(r=1, w=3, gossip_ms=3_000, forced=(("register lost", 0.3), ("news lost", 0.9))),
     rare=True,
 )
 def no_fence(patcher: Patcher) -> None:
@@ -48,7 +56,7 @@ def no_fence(patcher: Patcher) -> None:
     "I1",
     "I12",
     "I4",
-    near=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
+    trigger=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
     rare=True,
 )
 def no_joint_quorum(patcher: Patcher) -> None:
@@ -67,7 +75,7 @@ def no_joint_quorum(patcher: Patcher) -> None:
 # --- Phase changes --------------------------------------------------------------------------------
 
 
-@bug("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
+@bug("phases two apart have no quorum in common", "I10", "I6", "I1", trigger=CONTESTED)
 def one_step_flip(patcher: Patcher) -> None:
     """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
     real = PaxosAttempt.result
@@ -79,7 +87,9 @@ def one_step_flip(patcher: Patcher) -> None:
     patcher.set(PaxosAttempt, "result", result)
 
 
-@bug("V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True)
+@bug(
+    "V3: its driver may be the only one that knows", "I10", "I6", "I1", trigger=CONTESTED, rare=True
+)
 def phase_2_without_votes(patcher: Patcher) -> None:
     """A new replica switches a partition without a vote."""
 
@@ -91,7 +101,7 @@ def phase_2_without_votes(patcher: Patcher) -> None:
     patcher.set(MoveDriver, "_request_switch", agree)
 
 
-@bug("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
+@bug("V1, V5: two sides of a network partition", "I10", "I6", "I1", trigger=CONTESTED, rare=True)
 def superseded_without_a_quorum_of_promises(patcher: Patcher) -> None:
     """A single Paxos promise, even the proposer's own, suffices for a new version."""
     real = PaxosAttempt.has_quorum
@@ -110,7 +120,7 @@ def _follower(attempt: PaxosAttempt) -> Ownership:
     return attempt.target
 
 
-@bug("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
+@bug("V2, Lamport: Paxos made simple", "I10", "I6", "I1", trigger=CROSSING_BALLOTS, rare=True)
 def promise_not_kept(patcher: Patcher) -> None:
     """A replica votes for a ballot lower than one that it has promised."""
     real = paxos.on_vote
@@ -127,7 +137,7 @@ def promise_not_kept(patcher: Patcher) -> None:
     "the driver of a switched partition may be lost permanently",
     "I10",
     "I13",
-    near=BEREFT,
+    trigger=JOINER_LOST,
     rare=True,
 )
 def phase_2_left_to_its_driver(patcher: Patcher) -> None:
@@ -140,7 +150,7 @@ def phase_2_left_to_its_driver(patcher: Patcher) -> None:
     patcher.set(Moves, "_finishes", finishes)
 
 
-@bug("R1: goals are stored, never derived again", "I10", near=SLOWLY)
+@bug("R1: goals are stored, never derived again", "I10", trigger=SLOW_MOVES)
 def target_derived_again(patcher: Patcher) -> None:
     """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
@@ -169,7 +179,7 @@ def target_derived_again(patcher: Patcher) -> None:
     "I4",
     "I1",
     "I5",
-    near=GIVEN_UP,
+    trigger=FORCE_REMOVED,
     rare=True,
 )
 def copy_from_one_owner_only(patcher: Patcher) -> None:
@@ -183,7 +193,7 @@ def copy_from_one_owner_only(patcher: Patcher) -> None:
     "I6",
     "I4",
     "I1",
-    near=moving(r=1, w=3),
+    trigger=moving(r=1, w=3),
     rare=True,
 )
 def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
@@ -201,7 +211,7 @@ def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
 # --- Rows left behind -----------------------------------------------------------------------------
 
 
-@bug("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
+@bug("O1: they may be the only copy", "I1", "I3", trigger=moving(forced=UNDER_REPLICATED))
 def dropped_before_proof(patcher: Patcher) -> None:
     """A former owner drops its rows without handing them off."""
 
@@ -218,7 +228,7 @@ def dropped_before_proof(patcher: Patcher) -> None:
     "O1",
     "I1",
     "I3",
-    near=moving(
+    trigger=moving(
         partitions=16,
         transfer_arcs=16,
         replica_timeout_ms=400,
@@ -240,7 +250,7 @@ def orphan_dropped_when_one_owner_confirmed(patcher: Patcher) -> None:
     patcher.set(RowHandover, "_confirm", confirm)
 
 
-@bug("M1, riak_core#828", "I5", "I10", "N0", near=moving())
+@bug("M1, riak_core#828", "I5", "I10", "N0", trigger=moving())
 def emptied_leaf_differs(patcher: Patcher) -> None:
     """An emptied Merkle leaf differs from one that never had rows."""
     real = MerkleTrees.drop

@@ -4,7 +4,7 @@ Ordinary seeds trigger a bug only by chance, and any change to the core changes 
 tests, each bug therefore declares the conditions that it needs and gets a scenario that
 repeats them for a second or two:
 
-    near("wipe", every_ms=40, keys=12)      disks are lost one after the other, under many keys
+    scenario_with("wipe", every_ms=40, keys=12)    disks are lost in turn, under many keys
 
 Unspecified options come from `CONFIG` and `HABIT`, and no other faults occur. The seed determines
 frame order, client actions and fault targets. The usual invariants are checked.
@@ -26,7 +26,7 @@ from dynamo.sim.hardware.network import Weather
 from dynamo.sim.runs.profiles import Draw
 from dynamo.sim.runs.simulation import faults_of
 
-Needs = Callable[[Draw], Draw]
+Trigger = Callable[[Draw], Draw]
 
 NODES = 5
 CONFIG = Config(
@@ -57,7 +57,7 @@ WEIGHTS = {
     "set": 1,
 }
 HABIT = ClientProfile(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
-OF_CONFIG = {field.name for field in fields(Config)}
+CONFIG_FIELDS = {field.name for field in fields(Config)}
 OF_HABIT = {field.name for field in fields(ClientProfile)}
 
 SETTLED_MS = 150
@@ -71,26 +71,26 @@ UNREPAIRED = (
     ("comparison lost", 0.5),
     ("repair lost", 0.7),
 )
-LONELY = (*UNREPAIRED, ("copies lost", 0.4))  # and there is much to repair
+UNDER_REPLICATED = (*UNREPAIRED, ("copies lost", 0.4))  # and there is much to repair
 
 
-def near(
+def scenario_with(
     *kinds: str,
     clients: int = 4,
     apart: bool = False,
     strictly: bool = False,
-    restless_ms: int = 0,
+    reweight_ms: int = 0,
     **changes: Any,
-) -> Needs:
+) -> Trigger:
     """Describe a scenario with continuous faults of these kinds.
 
     `apart` gives each client its own coordinator. `strictly` uses overlapping quorums.
-    `restless_ms` is the interval between weight changes, which keep partitions moving. `changes`
+    `reweight_ms` is the interval between weight changes, which keep partitions moving. `changes`
     sets fields of `Config`, `ClientProfile` or `Draw`.
     """
-    config = replace(CONFIG, **{name: x for name, x in changes.items() if name in OF_CONFIG})
+    config = replace(CONFIG, **{name: x for name, x in changes.items() if name in CONFIG_FIELDS})
     habit = replace(HABIT, **{name: x for name, x in changes.items() if name in OF_HABIT})
-    others = {name: x for name, x in changes.items() if name not in OF_CONFIG | OF_HABIT}
+    others = {name: x for name, x in changes.items() if name not in CONFIG_FIELDS | OF_HABIT}
     nodes = others.pop("nodes", NODES)
     copies = min(config.n, nodes)
     if strictly:
@@ -119,7 +119,7 @@ def near(
         "steps": (),
     }  # fmt: skip
 
-    def needs(drawn: Draw) -> Draw:
+    def trigger(drawn: Draw) -> Draw:
         tailored = replace(
             drawn,
             nodes=nodes,
@@ -128,14 +128,16 @@ def near(
             kinds=kinds,
             **{**usual, **others},
         )
-        if restless_ms:
-            tailored = replace(tailored, steps=(*tailored.steps, *_restless(tailored, restless_ms)))
-        return _settled(tailored) if tailored.steps else tailored
+        if reweight_ms:
+            tailored = replace(
+                tailored, steps=(*tailored.steps, *_reweight_steps(tailored, reweight_ms))
+            )
+        return _after_restart(tailored) if tailored.steps else tailored
 
-    return needs
+    return trigger
 
 
-def _settled(drawn: Draw) -> Draw:
+def _after_restart(drawn: Draw) -> Draw:
     """Restart all processes once, because new stores abstain from votes for seconds (V7)."""
     return replace(drawn, faults=(Fault(SETTLED_MS, "blackout", "n1", 1), *faults_of(drawn)))
 
@@ -146,7 +148,7 @@ def _overlapping(config: Config, copies: int) -> Levels:
     return Levels(r=copies - w + 1, w=w, pr=copies - w + 1, pw=w)
 
 
-def _restless(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
+def _reweight_steps(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
     """Pairs of operators change weights and change them back, through different nodes."""
     rng = random.Random(f"{drawn.seed}/restless")
     return tuple(
@@ -162,14 +164,14 @@ def _restless(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
     )
 
 
-def moving(*kinds: str, **changes: Any) -> Needs:
+def moving(*kinds: str, **changes: Any) -> Trigger:
     """Partitions move back and forth while clients check for missing data."""
-    return near(
+    return scenario_with(
         *kinds,
         **{
             "apart": True,
             "strictly": True,
-            "restless_ms": 250,
+            "reweight_ms": 250,
             "load_ms": 3_000,
             "gossip_ms": 100,
             "partitions": 8,
@@ -182,20 +184,20 @@ def moving(*kinds: str, **changes: Any) -> Needs:
     )
 
 
-def _lost(*steps: Step) -> Needs:
+def _lost(*steps: Step) -> Trigger:
     """Apply these steps to a ring whose members learn of decisions late."""
     forced = (("register lost", 0.5), ("page lost", 0.1))
-    return moving(restless_ms=0, partitions=32, forced=forced, steps=steps)
+    return moving(reweight_ms=0, partitions=32, forced=forced, steps=steps)
 
 
-EVERYDAY = near("kill", "pause", "isolate", every_ms=150, longest_ms=500)
-RACES = near()
-FALLS = near("kill", "after", "sending", every_ms=80)
+DEFAULT_TRIGGER = scenario_with("kill", "pause", "isolate", every_ms=150, longest_ms=500)
+RACES = scenario_with()
+CRASHES = scenario_with("kill", "after", "sending", every_ms=80)
 
 
-def dying(**changes: Any) -> Needs:
+def crashing(**changes: Any) -> Trigger:
     """One process at a time crashes before responding, to test how its clients react."""
-    return near(
+    return scenario_with(
         "after",
         "sending",
         **{
@@ -209,9 +211,9 @@ def dying(**changes: Any) -> Needs:
     )
 
 
-DYING = dying()
+COORDINATOR_CRASHES = crashing()
 # The contacted node is not a replica, and forwards to replicas that are slow or reject requests.
-FORWARDS = near(
+FORWARDS = scenario_with(
     nodes=6,
     n=2,
     wandering=True,
@@ -220,15 +222,15 @@ FORWARDS = near(
     weather=Weather(jitter_ms=60),
     forced=(("overloaded", 0.5),),
 )
-BLINDLY = {"read": 1, "modify": 2, "blind": 10}
+BLIND_WRITES = {"read": 1, "modify": 2, "blind": 10}
 
 
-def contested(**changes: Any) -> Needs:
+def contested(**changes: Any) -> Trigger:
     """Uncoordinated operators move the same partitions, with little client load."""
     lost = (("news lost", 0.7), ("register lost", 0.3), ("vote lost", 0.2), ("promise lost", 0.2))
     return moving(
         **{
-            "restless_ms": 150,
+            "reweight_ms": 150,
             "gossip_ms": 500,
             "partitions": 16,
             "clients": 1,
@@ -243,13 +245,13 @@ def contested(**changes: Any) -> Needs:
 
 CONTESTED = contested()
 # Ballots cross in transit.
-CROSSING = contested(weather=Weather(delay_ms=10, jitter_ms=40))
+CROSSING_BALLOTS = contested(weather=Weather(delay_ms=10, jitter_ms=40))
 # A joining node is lost and removed while it is receiving its partitions.
-BEREFT = _lost(Step(200, "join", ("n6",)), Step(500, "remove", ("n6",)))
+JOINER_LOST = _lost(Step(200, "join", ("n6",)), Step(500, "remove", ("n6",)))
 # A machine is permanently lost and force-removed while clients read keys that were written once.
 # Half of its last writes are on only one other disk, and only the move replicates them.
-GIVEN_UP = moving(
-    restless_ms=0,
+FORCE_REMOVED = moving(
+    reweight_ms=0,
     load_ms=2_500,
     keys=60,
     weights={"read": 4, "modify": 2},
@@ -261,8 +263,8 @@ GIVEN_UP = moving(
     steps=(Step(800, "remove", ("n1",)),),
 )
 # One node joins and another leaves, a few partitions at a time.
-SLOWLY = moving(
-    restless_ms=0,
+SLOW_MOVES = moving(
+    reweight_ms=0,
     load_ms=2_000,
     gossip_ms=500,
     partitions=32,
@@ -277,6 +279,6 @@ SLOWLY = moving(
     ),
 )
 # A node leaves and keeps running.
-LEAVING = moving(restless_ms=0, load_ms=1_500, steps=(Step(200, "leave", ("n5",)),))
+LEAVING = moving(reweight_ms=0, load_ms=1_500, steps=(Step(200, "leave", ("n5",)),))
 # A node's machine is replaced: it returns empty, with the same name, at another address.
-REHOUSED = _lost(Step(500, "rehouse", ("n1",)), Step(1_500, "reweight", ("n2",), 2, 3))
+NEW_ADDRESS = _lost(Step(500, "rehouse", ("n1",)), Step(1_500, "reweight", ("n2",), 2, 3))

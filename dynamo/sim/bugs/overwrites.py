@@ -13,21 +13,21 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LONELY, dying, near
+from dynamo.sim.bugs.needs import UNDER_REPLICATED, crashing, scenario_with
 
 bug = BugRegistry()
 
 # Constant siblings, and clients that overwrite them unread through varying nodes.
-UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
+UNREAD = scenario_with("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
 # Clients read a key and then save it repeatedly while others write to it.
-SAVING = near(weights={"save": 4, "blind": 1})
+SAVING = scenario_with(weights={"save": 4, "blind": 1})
 # Each client has its own coordinator, and the replicas stay divergent for a long time.
-APART = near(
+APART = scenario_with(
     apart=True,
     weights={"blind": 1, "auto": 2, "modify": 2},
     keys=8,
     load_ms=3_000,
-    forced=LONELY,
+    forced=UNDER_REPLICATED,
     exchange_ms=100_000,
 )
 
@@ -48,20 +48,25 @@ def _covering_all(patcher: Patcher, if_same: bool) -> None:
     "D4: nothing is replaced that its client was not shown",
     "I1",
     "I6",
-    near=near(weights={"auto": 1}),
+    trigger=scenario_with(weights={"auto": 1}),
 )
 def auto_put_covers_what_is_held(patcher: Patcher) -> None:
     """A put without a prior read replaces values that its client never received."""
     _covering_all(patcher, if_same=False)
 
 
-@bug("D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1}))
+@bug(
+    "D4: a compare-and-set that compares nothing",
+    "I1",
+    "I6",
+    trigger=scenario_with(weights={"change": 1}),
+)
 def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
     """A conditional write succeeds although the value has changed."""
     _covering_all(patcher, if_same=True)
 
 
-@bug("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
+@bug("D5: one put, one id", "I4", trigger=crashing(weights={"auto": 1}), rare=True)
 def each_round_another_put(patcher: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
     real = overwrite.next_round
@@ -75,7 +80,7 @@ def each_round_another_put(patcher: Patcher) -> None:
     patcher.set(writing, "next_round", next_round)
 
 
-@bug("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
+@bug("D5: a change counts once", "I7", trigger=crashing(weights={"extend": 1}), rare=True)
 def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
@@ -89,13 +94,13 @@ def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     patcher.set(writing, "_sent", sent)
 
 
-@bug("D4", "I1", "I6", near=UNREAD)
+@bug("D4", "I1", "I6", trigger=UNREAD)
 def unread_siblings_replaced(patcher: Patcher) -> None:
     """A put without a prior read replaces all siblings that its client received."""
     patcher.set(dvv, "overwrite_context", lambda clock, context: context)
 
 
-@bug("D4", "I1", "I6", near=APART)
+@bug("D4", "I1", "I6", trigger=APART)
 def siblings_that_are_missing_replaced(patcher: Patcher) -> None:
     """A node that holds only one of two siblings lets a put replace both without reading them."""
     real = dvv.overwrite_context
@@ -110,7 +115,7 @@ def siblings_that_are_missing_replaced(patcher: Patcher) -> None:
     patcher.set(dvv, "overwrite_context", overwritten)
 
 
-@bug("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
+@bug("D4", "I1", "I6", trigger=scenario_with(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
 def turn_handed_on_with_siblings(patcher: Patcher) -> None:
     """A put queued behind another for the same key replaces the siblings that the first found."""
     real = Queues.ended
@@ -142,13 +147,13 @@ def _never_apart(patcher: Patcher) -> None:
     patcher.set(Replica, "assign_dot", mint)
 
 
-@bug("D4: no version vector covers one of them without the other", "I4", near=SAVING)
+@bug("D4: no version vector covers one of them without the other", "I4", trigger=SAVING)
 def values_not_kept_apart(patcher: Patcher) -> None:
     """A value shares an actor with older siblings, so it cannot be replaced on its own."""
     _never_apart(patcher)
 
 
-@bug("D4", "I1", "I6", near=SAVING)
+@bug("D4", "I1", "I6", trigger=SAVING)
 def own_context_covers_siblings(patcher: Patcher) -> None:
     """The context for replacing a writer's own value also covers older siblings."""
 
@@ -161,13 +166,17 @@ def own_context_covers_siblings(patcher: Patcher) -> None:
     patcher.set(dvv, "dot_of", dot_of)
 
 
-@bug("L3", "L3", "I1", near=near("skew"))
+@bug("L3", "L3", "I1", trigger=scenario_with("skew"))
 def own_clock_believed(patcher: Patcher) -> None:
     """Nodes use their local wall clocks for timestamps and expiry."""
     patcher.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
 
 
-@bug("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
+@bug(
+    "Equal results of two updates are a conflict",
+    "I14",
+    trigger=scenario_with(weights={"repeat": 1}),
+)
 def equal_updates_read_as_one(patcher: Patcher) -> None:
     """Equal siblings are reported as identical even if they are not plain puts."""
     real = dvv.are_identical
@@ -178,7 +187,7 @@ def equal_updates_read_as_one(patcher: Patcher) -> None:
     patcher.set(dvv, "are_identical", are_identical)
 
 
-@bug("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
+@bug("A repeated plain put is not a conflict", "I14", trigger=scenario_with(weights={"repeat": 1}))
 def plain_puts_not_marked(patcher: Patcher) -> None:
     """The coordinator stores a plain put without its mark."""
     patcher.set(dvv, "PLAIN", 0)

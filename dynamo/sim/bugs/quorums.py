@@ -20,7 +20,15 @@ from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import FALLS, FORWARDS, LATE, LONELY, LOSSY, RACES, near
+from dynamo.sim.bugs.needs import (
+    CRASHES,
+    FORWARDS,
+    LATE,
+    LOSSY,
+    RACES,
+    UNDER_REPLICATED,
+    scenario_with,
+)
 from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.hardware.machine import Disk
 from dynamo.sim.hardware.network import Weather
@@ -44,7 +52,7 @@ def answer_counted_twice(patcher: Patcher) -> None:
     patcher.set(Fanout, "on_replicate_ok", on_replicate_ok)
 
 
-@bug("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
+@bug("C2: an unsolicited response", "N0", "I12", trigger=scenario_with("slow", weather=LOSSY))
 def answer_of_a_stranger(patcher: Patcher) -> None:
     """A put counts unsolicited acknowledgements that carry its request number."""
     real = Fanout.on_replicate_ok
@@ -60,7 +68,7 @@ def answer_of_a_stranger(patcher: Patcher) -> None:
 @bug(
     "C2: W met by one disk under two names",
     "I12",
-    near=near(nodes=6, r=1, w=3, weather=LATE, weights={"cold": 1}, load_ms=3_000),
+    trigger=scenario_with(nodes=6, r=1, w=3, weather=LATE, weights={"cold": 1}, load_ms=3_000),
     rare=True,
 )
 def names_counted_and_not_disks(patcher: Patcher) -> None:
@@ -79,7 +87,7 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
     patcher.set(PutOperation, "count_ack", count)
 
 
-@bug("C2", "I12", near=RACES)
+@bug("C2", "I12", trigger=RACES)
 def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
     """A put is acknowledged after one replica, regardless of W."""
     real = Fanout.progress
@@ -91,7 +99,7 @@ def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
     patcher.set(Fanout, "progress", progress)
 
 
-@bug("C3", "I12", near=FALLS)
+@bug("C3", "I12", trigger=CRASHES)
 def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
     real, aim = PutOperation.count_ack, PutOperation.target_replicas
@@ -116,7 +124,7 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     "I1",
     "I2",
     "I9",
-    near=near(
+    trigger=scenario_with(
         "kill",
         nodes=3,
         apart=True,
@@ -155,7 +163,9 @@ def numbers_begin_alike(patcher: Patcher) -> None:
     "I1",
     "D1",
     "I6",
-    near=near("kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)),
+    trigger=scenario_with(
+        "kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)
+    ),
 )
 def sent_before_the_commit(patcher: Patcher) -> None:
     """Responses are sent before the rows are committed."""
@@ -179,7 +189,7 @@ def sent_before_the_commit(patcher: Patcher) -> None:
 @bug(
     "R4, riak_cs#170",
     "I6",
-    near=near("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
+    trigger=scenario_with("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
 )
 def empty_stand_in_counts(patcher: Patcher) -> None:
     """A 'not found' from a non-replica counts towards the read quorum."""
@@ -200,7 +210,7 @@ def empty_stand_in_counts(patcher: Patcher) -> None:
     "X1",
     "I6",
     "I5",
-    near=near(
+    trigger=scenario_with(
         "wipe",
         nodes=3,
         apart=True,
@@ -208,7 +218,7 @@ def empty_stand_in_counts(patcher: Patcher) -> None:
         every_ms=40,
         longest_ms=20,
         keys=12,
-        forced=LONELY,
+        forced=UNDER_REPLICATED,
     ),
 )
 def blank_owner_counts(patcher: Patcher) -> None:
@@ -216,7 +226,14 @@ def blank_owner_counts(patcher: Patcher) -> None:
     patcher.set(ReplicaIdentity, "counts_toward_r", lambda self, partition: True)
 
 
-@bug("R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY))
+@bug(
+    "R4",
+    "I6",
+    "I12",
+    "I4",
+    "I3",
+    trigger=scenario_with(nodes=3, apart=True, strictly=True, forced=UNDER_REPLICATED),
+)
 def first_answer_decides(patcher: Patcher) -> None:
     """A read returns after the first response, regardless of R."""
     real = Reads._query_replicas
@@ -228,7 +245,7 @@ def first_answer_decides(patcher: Patcher) -> None:
     patcher.set(Reads, "_query_replicas", reach)
 
 
-@bug("a put may overtake a get", "I6", "I1", near=RACES)
+@bug("a put may overtake a get", "I6", "I1", trigger=RACES)
 def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
     """A get hides a concurrently superseded value without returning its successor."""
 
@@ -247,7 +264,7 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
 # --- Reported outcomes ----------------------------------------------------------------------------
 
 
-@bug("an earlier owner may have applied the put", "I2", near=FORWARDS)
+@bug("an earlier owner may have applied the put", "I2", trigger=FORWARDS)
 def second_refusal_passed_on(patcher: Patcher) -> None:
     """A second replica's rejection is reported while the slow first replica stores the put."""
     real = Forwarding.on_forwarded
@@ -261,7 +278,7 @@ def second_refusal_passed_on(patcher: Patcher) -> None:
     patcher.set(Forwarding, "on_forwarded", on_forwarded)
 
 
-@bug("an owner that is slow may still store it", "I2", near=FORWARDS)
+@bug("an owner that is slow may still store it", "I2", trigger=FORWARDS)
 def stand_in_forgets_the_forward(patcher: Patcher) -> None:
     """A node rejects a put as not applied after forwarding it to slow replicas."""
     real = Writes._refuse
@@ -276,7 +293,7 @@ def stand_in_forgets_the_forward(patcher: Patcher) -> None:
 @bug(
     "jepsen: 'failed' of a write that succeeded",
     "I2",
-    near=near("kill", r=1, w=3, strictly=True, sloppy=False),
+    trigger=scenario_with("kill", r=1, w=3, strictly=True, sloppy=False),
 )
 def minted_and_denied(patcher: Patcher) -> None:
     """A coordinator reports a timed-out put as not applied."""

@@ -31,7 +31,7 @@ from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import FALLS, RACES, UNREPAIRED, near
+from dynamo.sim.bugs.needs import CRASHES, RACES, UNREPAIRED, scenario_with
 from dynamo.storage.contract import StoreError
 from dynamo.storage.memory import MemoryStore
 
@@ -41,7 +41,7 @@ bug = BugRegistry()
 # --- Hints ----------------------------------------------------------------------------------------
 
 
-@bug("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
+@bug("H1: a lost message is a lost write", "I9", "I12", trigger=CRASHES)
 def hint_erased_on_send(patcher: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
@@ -56,7 +56,7 @@ def hint_erased_on_send(patcher: Patcher) -> None:
     patcher.set(HintDelivery, "_deliver", deliver)
 
 
-@bug("H1", "I9", near=FALLS)
+@bug("H1", "I9", trigger=CRASHES)
 def hint_erased_though_it_grew(patcher: Patcher) -> None:
     """A delivered hint is deleted along with writes added to it during delivery."""
 
@@ -75,7 +75,9 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
 @bug(
     "H1: a rejection is not an acknowledgement",
     "I9",
-    near=near("full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)),
+    trigger=scenario_with(
+        "full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)
+    ),
 )
 def hint_erased_by_a_refusal(patcher: Patcher) -> None:
     """A full replica's rejection of a hint is treated as an acknowledgement."""
@@ -87,7 +89,7 @@ def hint_erased_by_a_refusal(patcher: Patcher) -> None:
     patcher.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 
 
-@bug("H4, riak_core#154", "N0", "I9", near=FALLS)
+@bug("H4, riak_core#154", "N0", "I9", trigger=CRASHES)
 def hints_forgotten_at_restart(patcher: Patcher) -> None:
     """Pending hints are forgotten on restart."""
     real = Hints.__init__
@@ -101,13 +103,13 @@ def hints_forgotten_at_restart(patcher: Patcher) -> None:
     patcher.set(Hints, "__init__", init)
 
 
-@bug("riak#1135: hints that are never delivered", "I9", near=FALLS)
+@bug("riak#1135: hints that are never delivered", "I9", trigger=CRASHES)
 def hints_never_delivered(patcher: Patcher) -> None:
     """Hints are stored but never delivered."""
     patcher.set(HintDelivery, "run", lambda self, now_ms, backoff: None)
 
 
-@bug("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
+@bug("H2", "I12", trigger=scenario_with("kill", hint_window_ms=1, hint_bytes_max=1))
 def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
     """Past the hint window or size limit, even required hints are acknowledged and dropped."""
     real = Hints.add
@@ -121,7 +123,7 @@ def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
     patcher.set(Hints, "add", take)
 
 
-@bug("H3", "I5", "I1", "I10", near=FALLS)
+@bug("H3", "I5", "I1", "I10", trigger=CRASHES)
 def hint_kept_as_an_own_row(patcher: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
@@ -134,7 +136,7 @@ def hint_kept_as_an_own_row(patcher: Patcher) -> None:
     patcher.set(Hints, "add", take)
 
 
-@bug("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
+@bug("riak_kv#1850: a tombstone is a write", "I12", trigger=CRASHES)
 def deletes_not_handed_off(patcher: Patcher) -> None:
     """A fallback node discards tombstones."""
     real = Hints.add
@@ -151,7 +153,7 @@ def deletes_not_handed_off(patcher: Patcher) -> None:
 @bug(
     "scylladb#8863: hint storm",
     "I15",
-    near=near("kill", longest_ms=800, keys=16, hint_batch=1),
+    trigger=scenario_with("kill", longest_ms=800, keys=16, hint_batch=1),
 )
 def hints_sent_all_at_once(patcher: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
@@ -172,7 +174,7 @@ def hints_sent_all_at_once(patcher: Patcher) -> None:
 # --- Rows and their trees -------------------------------------------------------------------------
 
 
-@bug("M1, riak_kv#473", "N0", "I5", near=RACES)
+@bug("M1, riak_kv#473", "N0", "I5", trigger=RACES)
 def leaf_not_updated(patcher: Patcher) -> None:
     """Overwriting a row does not update the Merkle tree."""
     real = MerkleTrees.change
@@ -184,7 +186,7 @@ def leaf_not_updated(patcher: Patcher) -> None:
     patcher.set(MerkleTrees, "change", change)
 
 
-@bug("M2, riak_kv#473", "N0", "I5", near=FALLS)
+@bug("M2, riak_kv#473", "N0", "I5", trigger=CRASHES)
 def old_tree_believed(patcher: Patcher) -> None:
     """Saved Merkle trees are reused at every later start, even after a crash."""
     real = TreeRebuilder.__init__
@@ -206,7 +208,7 @@ def old_tree_believed(patcher: Patcher) -> None:
     patcher.set(TreeRebuilder, "_load", load)
 
 
-@bug("M2, riak_kv#478", "N0", "I5", near=FALLS)
+@bug("M2, riak_kv#478", "N0", "I5", trigger=CRASHES)
 def tree_committed_apart(patcher: Patcher) -> None:
     """Merkle trees are saved periodically instead of atomically with their last row."""
     real = TreeRebuilder.run
@@ -225,7 +227,9 @@ def tree_committed_apart(patcher: Patcher) -> None:
     "I1",
     "N0",
     "I12",
-    near=near("rot", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
+    trigger=scenario_with(
+        "rot", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED
+    ),
     rare=True,
 )
 def corrupt_taken_for_absent(patcher: Patcher) -> None:
@@ -244,7 +248,9 @@ def corrupt_taken_for_absent(patcher: Patcher) -> None:
     "I6",
     "I1",
     "I12",
-    near=near("block", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
+    trigger=scenario_with(
+        "block", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED
+    ),
     rare=True,
 )
 def lost_rows_taken_for_absent(patcher: Patcher) -> None:
@@ -252,7 +258,7 @@ def lost_rows_taken_for_absent(patcher: Patcher) -> None:
     patcher.set(LostRows, "_is_sole_replica", lambda self, partition: True)
 
 
-@bug("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
+@bug("M2, riak_kv#473", "N0", "I5", "I1", trigger=scenario_with("block", every_ms=20, keys=24))
 def trees_keep_lost_rows(patcher: Patcher) -> None:
     """The rows of an unreadable block remain in the Merkle tree."""
     real = LostRows.on_loss
@@ -271,7 +277,7 @@ def trees_keep_lost_rows(patcher: Patcher) -> None:
     "I6",
     "I1",
     "I12",
-    near=near(
+    trigger=scenario_with(
         "block",
         "kill",
         nodes=3,
@@ -305,7 +311,7 @@ def loss_not_written_down(patcher: Patcher) -> None:
     "I1",
     "I2",
     "I5",
-    near=near("rot", every_ms=10, keys=8),
+    trigger=scenario_with("rot", every_ms=10, keys=8),
 )
 def checks_not_checked(patcher: Patcher) -> None:
     """Record checksums are not verified."""
@@ -323,7 +329,7 @@ def checks_not_checked(patcher: Patcher) -> None:
     patcher.set(Replica, "rows", rows)
 
 
-@bug("I14: values at the limit", "I14", near=near(large=0.2))
+@bug("I14: values at the limit", "I14", trigger=scenario_with(large=0.2))
 def long_values_cut(patcher: Patcher) -> None:
     """Large values are silently truncated."""
     real = Writes._create_operation
@@ -334,7 +340,7 @@ def long_values_cut(patcher: Patcher) -> None:
     patcher.set(Writes, "_create_operation", operation)
 
 
-@bug("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
+@bug("fsyncgate, 2018", "N0", "I12", "D1", trigger=scenario_with("fsync", every_ms=40))
 def failed_commit_ignored(patcher: Patcher) -> None:
     """A failed commit is retried in the next step, after the disk has dropped its data."""
     real = Node.commit
@@ -355,14 +361,14 @@ def failed_commit_ignored(patcher: Patcher) -> None:
 @bug(
     "Dynamo §4.7: hints and read repair do not reach every row",
     "I5",
-    near=near("wipe", every_ms=100, longest_ms=100),
+    trigger=scenario_with("wipe", every_ms=100, longest_ms=100),
 )
 def owners_never_compare(patcher: Patcher) -> None:
     """Anti-entropy never runs, so replicas never recover missed writes."""
     patcher.set(WalkSchedule, "start", lambda self, now_ms: None)
 
 
-@bug("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
+@bug("D2: each row may have what the other lacks", "I1", "I3", "I9", trigger=CRASHES)
 def copied_and_not_merged(patcher: Patcher) -> None:
     """Anti-entropy overwrites the local row instead of merging."""
 
@@ -373,7 +379,7 @@ def copied_and_not_merged(patcher: Patcher) -> None:
     patcher.set(MerkleDiff, "_take", take)
 
 
-@bug("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
+@bug("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", trigger=RACES)
 def newest_row_wins(patcher: Patcher) -> None:
     """A replica keeps the row with the later timestamp instead of merging both."""
 
@@ -392,7 +398,7 @@ def newest_row_wins(patcher: Patcher) -> None:
     patcher.set(Replica, "accept", accept)
 
 
-@bug("O1: rows on the move", "I1", "I3", near=FALLS)
+@bug("O1: rows on the move", "I1", "I3", trigger=CRASHES)
 def moved_and_not_copied(patcher: Patcher) -> None:
     """A replica deletes a row after sending it to another replica."""
     real = MerkleDiff._push
@@ -411,7 +417,7 @@ def moved_and_not_copied(patcher: Patcher) -> None:
 @bug(
     "a tombstone is a write",
     "I5",
-    near=near("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
+    trigger=scenario_with("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
 )
 def deletes_not_exchanged(patcher: Patcher) -> None:
     """Anti-entropy skips rows that contain only a tombstone."""
@@ -433,7 +439,7 @@ def deletes_not_exchanged(patcher: Patcher) -> None:
 # --- The process ----------------------------------------------------------------------------------
 
 
-@bug("a flag that sticks", "I5", "I9", near=FALLS)
+@bug("a flag that sticks", "I5", "I9", trigger=CRASHES)
 def once_down_always_down(patcher: Patcher) -> None:
     """A peer that was marked down is never marked up again."""
     real = FailureDetector.heard
@@ -445,7 +451,7 @@ def once_down_always_down(patcher: Patcher) -> None:
     patcher.set(FailureDetector, "heard", heard)
 
 
-@bug("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
+@bug("B1, riak_core#314: no cap", "I15", trigger=scenario_with(lanes=4, pending_ops_max=2))
 def no_limit_to_operations(patcher: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
@@ -462,20 +468,20 @@ def no_limit_to_operations(patcher: Patcher) -> None:
     patcher.set(Dispatch, "_admit", admit)
 
 
-@bug("I15", "I15", near=near(ids_max=8))
+@bug("I15", "I15", trigger=scenario_with(ids_max=8))
 def put_ids_kept_for_ever(patcher: Patcher) -> None:
     """The ids of superseded puts accumulate without limit."""
     patcher.set(PutIds, "expire", lambda self: None)
 
 
-@bug("a generation that does not rise", "I11", near=FALLS)
+@bug("a generation that does not rise", "I11", trigger=CRASHES)
 def start_counter_stands_still(patcher: Patcher) -> None:
     """A node's boot counter does not increase on restart."""
     real = RollbackDetector._begin
     patcher.set(RollbackDetector, "_begin", lambda self, number: real(self, max(1, number - 1)))
 
 
-@bug("B1, riak_core#314", "I15", "I5", near=FALLS)
+@bug("B1, riak_core#314", "I15", "I5", trigger=CRASHES)
 def operations_never_forgotten(patcher: Patcher) -> None:
     """Completed requests stay in the request table."""
     real = Operations.close
@@ -488,7 +494,7 @@ def operations_never_forgotten(patcher: Patcher) -> None:
     patcher.set(Operations, "close", close)
 
 
-@bug("N2", "I16", twice=True, near=RACES)
+@bug("N2", "I16", twice=True, trigger=RACES)
 def numbered_by_address(patcher: Patcher) -> None:
     """Request numbers depend on memory addresses."""
     real = Operations.add

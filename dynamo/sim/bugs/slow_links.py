@@ -18,19 +18,19 @@ def _distant(drawn: Draw) -> Draw:
     return wan(drawn.seed)
 
 
-@bug("I9: a slow link is not a failure", "I9", near=_distant)
+@bug("I9: a slow link is not a failure", "I9", trigger=_distant)
 def replica_timeout_ignores_round_trip(patcher: Patcher) -> None:
     """A put stores hints for distant replicas before they can respond."""
     patcher.set(Fanout, "_due_ms", lambda self, op, name: 0)
 
 
-@bug("I9: a slow link is not a failure", "I9", near=_distant)
+@bug("I9: a slow link is not a failure", "I9", trigger=_distant)
 def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
     patcher.set(ForwardOperation, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
 
 
-@bug("H1: later puts replicate themselves", "I9", near=_distant)
+@bug("H1: later puts replicate themselves", "I9", trigger=_distant)
 def hot_key_keeps_its_hint(patcher: Patcher) -> None:
     """A hint that refers to the local row is kept if that row changed during delivery."""
     real = HintDelivery._end
@@ -42,7 +42,7 @@ def hot_key_keeps_its_hint(patcher: Patcher) -> None:
     patcher.set(HintDelivery, "_end", end)
 
 
-@bug("H1", "I9", near=_distant)
+@bug("H1", "I9", trigger=_distant)
 def identical_hint_taken_as_unchanged(patcher: Patcher) -> None:
     """A hint that refers to the local row is deleted although a later put wrote it again."""
     real = Hints.add_own
