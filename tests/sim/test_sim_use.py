@@ -23,7 +23,7 @@ import pytest
 from dynamo.cli.main import main
 from dynamo.sim import bugs
 from dynamo.sim.campaigns.farm import Farm
-from dynamo.sim.campaigns.hunt import INVARIANTS, Hunt
+from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.campaigns.lines import Lines, ranges
 from dynamo.sim.campaigns.tally import SOMETIMES_FROM, Tally
@@ -528,34 +528,34 @@ def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[
 
 
 def test_hunt_reports_the_lowest_failing_seed_in_any_completion_order() -> None:
-    hunt = Hunt((BUG,), seeds_max=9)
-    jobs = [hunt.more() for _ in range(3)]
+    search = BugSearch((BUG,), seeds_max=9)
+    jobs = [search.next_job() for _ in range(3)]
     assert [job and job.seed for job in jobs] == [0, 1, 2]
-    hunt.add(an_outcome(2, failure=BROKEN, bug=BUG, violations=[("I4", "k", "late")]))
-    hunt.add(an_outcome(0, bug=BUG))
-    assert hunt.more() is None, "no further seed starts once the bug is caught"
-    hunt.add(an_outcome(1, failure=BROKEN, bug=BUG, violations=[("I3", "k", "early")]))
-    assert hunt.plain()["entries"][0]["seeds"] == 2
-    assert hunt.plain()["entries"][0]["by"] == "I3"
+    search.add(an_outcome(2, failure=BROKEN, bug=BUG, violations=[("I4", "k", "late")]))
+    search.add(an_outcome(0, bug=BUG))
+    assert search.next_job() is None, "no further seed starts once the bug is caught"
+    search.add(an_outcome(1, failure=BROKEN, bug=BUG, violations=[("I3", "k", "early")]))
+    assert search.plain()["entries"][0]["seeds"] == 2
+    assert search.plain()["entries"][0]["by"] == "I3"
 
 
 def test_unrelated_violation_does_not_count_as_catching_a_bug() -> None:
-    hunt = Hunt((BUG,), seeds_max=2)
+    search = BugSearch((BUG,), seeds_max=2)
     misfit = [("N0", "", "TypeError in merge, line 1: takes 2 positional arguments")]
     for violations in ([("I15", "", "over a limit")], misfit):
-        job = hunt.more()
+        job = search.next_job()
         assert job is not None
-        hunt.add(an_outcome(job.seed, failure=BROKEN, bug=BUG, violations=violations))
-    assert hunt.caught == []
+        search.add(an_outcome(job.seed, failure=BROKEN, bug=BUG, violations=violations))
+    assert search.caught == []
 
 
 def test_hunt_reports_uncaught_bugs_and_unexercised_invariants() -> None:
-    hunt = Hunt((BUG,), seeds_max=1)
-    assert hunt.more() is not None
-    hunt.add(an_outcome(0, bug=BUG))
-    assert hunt.more() is None
-    assert not hunt.clean
-    everything = Hunt()
+    search = BugSearch((BUG,), seeds_max=1)
+    assert search.next_job() is not None
+    search.add(an_outcome(0, bug=BUG))
+    assert search.next_job() is None
+    assert not search.clean
+    everything = BugSearch()
     assert "I1" in everything.idle
 
 

@@ -28,7 +28,7 @@ import dynamo.storage
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.sim import bugs, run
 from dynamo.sim.bugs import needs
-from dynamo.sim.campaigns.hunt import INVARIANTS, Hunt
+from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
 from dynamo.sim.runs.profiles import PROFILES, short
 
 # A test may wait for a pool that is still working on earlier bugs.
@@ -53,10 +53,10 @@ def clean(trigger: needs.Trigger, seed: int) -> bool:
 
 def seen(name: str) -> str:
     """Return the first invariant violated with this bug injected, or "" if it is not caught."""
-    entry = bugs.BUGS[name]
+    bug = bugs.BUGS[name]
     for seed in range(TRIED_MAX):
-        number, text = bugs.run_with_bug(entry, entry.tailored(seed))
-        if entry.explains(number, text) and clean(entry.trigger, seed):
+        number, text = bugs.run_with_bug(bug, bug.tailored(seed))
+        if bug.explains(number, text) and clean(bug.trigger, seed):
             return number
     return ""
 
@@ -92,10 +92,10 @@ def test_partition_moves_complete_in_the_contested_scenario() -> None:
 
 def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
     assert len(bugs.BUGS) >= 30
-    for entry in bugs.BUGS.values():
-        assert entry.description.endswith("."), entry.name
-        assert entry.source, entry.name
-        assert entry.invariants, entry.name
+    for bug in bugs.BUGS.values():
+        assert bug.description.endswith("."), bug.name
+        assert bug.source, bug.name
+        assert bug.invariants, bug.name
 
 
 def test_every_judged_invariant_is_the_first_to_catch_some_bug(
@@ -141,10 +141,10 @@ def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:
 
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
-    for entry in bugs.BUGS.values():
-        with entry.injected():
-            assert changed(before), f"{entry.name} changes nothing"
-        assert changed(before) == [], entry.name
+    for bug in bugs.BUGS.values():
+        with bug.injected():
+            assert changed(before), f"{bug.name} changes nothing"
+        assert changed(before) == [], bug.name
 
 
 def test_injection_is_undone_when_the_run_raises() -> None:
@@ -192,14 +192,14 @@ def test_patching_a_missing_attribute_raises() -> None:
         bugs.Patcher().set(Fanout, "old_name", None)
 
 
-# --- Hunting --------------------------------------------------------------------------------------
+# --- Searching ------------------------------------------------------------------------------------
 
 
 def test_hunt_reports_the_seed_count_and_first_violation() -> None:
-    catch = bugs.search(bugs.BUGS["nothing-superseded"], 5, 2, "short")
-    assert catch is not None
-    assert (catch.seeds, catch.number) == (catch.seed - 2 + 1, "I4")
-    assert catch.text.startswith("I4 ")
+    detection = bugs.search(bugs.BUGS["nothing-superseded"], 5, 2, "short")
+    assert detection is not None
+    assert (detection.seeds, detection.number) == (detection.seed - 2 + 1, "I4")
+    assert detection.text.startswith("I4 ")
 
 
 def test_hunt_without_a_violation_returns_none() -> None:
@@ -210,18 +210,18 @@ def test_hunt_without_a_violation_returns_none() -> None:
 
 
 def test_bug_with_its_own_profile_overrides_the_requested_profile() -> None:
-    entry = bugs.BUGS["one-step-flip"]
-    assert entry.profile_for("short") == entry.draw(3, "short").profile == "membership"
+    bug = bugs.BUGS["one-step-flip"]
+    assert bug.profile_for("short") == bug.draw(3, "short").profile == "membership"
     assert bugs.BUGS["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
-    job = Hunt(["one-step-flip"], profile="short").more()
+    job = BugSearch(["one-step-flip"], profile="short").next_job()
     assert job is not None
-    assert job.drawn() == entry.draw(0)
+    assert job.drawn() == bug.draw(0)
 
 
 def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = bugs.BUGS["refused-and-stored"]
+    bug = bugs.BUGS["refused-and-stored"]
     monkeypatch.setattr(
-        bugs, "run", lambda draw, **how: with_injected(entry, lambda: run(draw, **how))
+        bugs, "run", lambda draw, **how: with_injected(bug, lambda: run(draw, **how))
     )
     harmless = bugs.InjectedBug(
         "none", "Nothing is wrong.", "nowhere", ("I1",), lambda patcher: None
@@ -229,6 +229,6 @@ def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.Monk
     assert bugs.search(harmless, 2, 0, "short") is None
 
 
-def with_injected(entry: bugs.InjectedBug, call: Callable[[], Any]) -> Any:
-    with entry.injected():
+def with_injected(bug: bugs.InjectedBug, call: Callable[[], Any]) -> Any:
+    with bug.injected():
         return call()

@@ -27,7 +27,7 @@ from dynamo.cli.simulator.simshared import (
 from dynamo.client.formatting import duration_text, join_words, plural
 
 if TYPE_CHECKING:
-    from dynamo.sim.campaigns.hunt import Hunt
+    from dynamo.sim.campaigns.hunt import BugSearch
     from dynamo.sim.campaigns.jobs import Job, Outcome
     from dynamo.sim.campaigns.tally import Tally
 
@@ -299,48 +299,48 @@ def zoo(
     least one.
     """
     from dynamo.sim.campaigns.farm import Farm
-    from dynamo.sim.campaigns.hunt import Hunt
+    from dynamo.sim.campaigns.hunt import BugSearch
 
-    hunt = Hunt(names, seeds_max, profile)
+    search = BugSearch(names, seeds_max, profile)
     try:
         with (
-            Live(shell, lambda: hunt.line(live.passed_s)) as live,
+            Live(shell, lambda: search.progress_line(live.passed_s)) as live,
             Farm(jobs or cores(), limit_s=limit) as farm,
         ):
-            for outcome in farm.run(hunt.more):
+            for outcome in farm.run(search.next_job):
                 if outcome is not None:
-                    hunt.add(outcome)
+                    search.add(outcome)
                 live.tick()
     except KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
             shell.notify("Interrupted; the table shows the bugs caught so far.")
-        hunt.interrupted = True
+        search.interrupted = True
     if shell.json:
-        shell.emit({**hunt.plain(), "commit": commit(), "profile": profile})
+        shell.emit({**search.plain(), "commit": commit(), "profile": profile})
     else:
-        _zoo_table(shell, hunt)
-    return exits.INTERRUPTED if hunt.interrupted else exits.OK if hunt.clean else exits.FAILED
+        _zoo_table(shell, search)
+    return exits.INTERRUPTED if search.interrupted else exits.OK if search.clean else exits.FAILED
 
 
-def _zoo_table(shell: Shell, hunt: Hunt) -> None:
+def _zoo_table(shell: Shell, search: BugSearch) -> None:
     rows = []
-    for name, quarry in hunt.quarries.items():
-        seeds = f"{quarry.seeds}" if quarry.caught else f"> {quarry.ended}"
-        story = show.text(quarry.entry.description, (f"  {quarry.entry.source}", "dim"))
-        rows.append((name, seeds, quarry.by or "-", story))
+    for name, progress in search.progress.items():
+        seeds = f"{progress.seeds}" if progress.caught else f"> {progress.ended}"
+        story = show.text(progress.bug.description, (f"  {progress.bug.source}", "dim"))
+        rows.append((name, seeds, progress.by or "-", story))
     table = show.table(("BUG", ">SEEDS", "BY", "DESCRIPTION AND SOURCE"), rows)
     for column in table.columns[:3]:
         column.no_wrap = True
     shell.print(table)
-    counts = ", ".join(f"{number} {count}" for number, count in hunt.first_by.items())
+    counts = ", ".join(f"{number} {count}" for number, count in search.first_by.items())
     shell.print(
-        f"\n{len(hunt.caught)} of {len(hunt.quarries)} caught, median after "
-        f"{hunt.median_seeds:g} seeds. First reported by: {counts or 'none'}."
+        f"\n{len(search.caught)} of {len(search.progress)} caught, median after "
+        f"{search.median_seeds:g} seeds. First reported by: {counts or 'none'}."
     )
-    if loose := [name for name, quarry in hunt.quarries.items() if not quarry.caught]:
-        shell.print(f"FAILED: {plural(len(loose), 'bug')} not caught: {', '.join(loose)}.")
-    if hunt.idle:
-        shell.print(f"FAILED: no bug was first reported by {join_words(hunt.idle)}.")
+    if uncaught := [name for name, progress in search.progress.items() if not progress.caught]:
+        shell.print(f"FAILED: {plural(len(uncaught), 'bug')} not caught: {', '.join(uncaught)}.")
+    if search.idle:
+        shell.print(f"FAILED: no bug was first reported by {join_words(search.idle)}.")
 
 
 for each in (run, replay, shrink, zoo, coverage):

@@ -56,8 +56,8 @@ def asked(what: int | Path, profile: str, bug_name: str) -> Job:
     if isinstance(what, int):
         if not bug_name:
             return Job(what, profile, "", PROFILES[profile](what))
-        entry = BUGS[bug_name]
-        return Job(what, entry.profile_for(profile), bug_name, entry.draw(what, profile))
+        bug = BUGS[bug_name]
+        return Job(what, bug.profile_for(profile), bug_name, bug.draw(what, profile))
     try:
         regression = regress.read(read_text(what), str(what))
     except (regress.NotARegression, EncodingError) as error:

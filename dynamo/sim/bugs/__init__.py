@@ -42,7 +42,7 @@ __all__ = ["BUGS", "Detection", "InjectedBug", "Patcher", "run_with_bug", "searc
 SEEDS_MAX = 300
 
 BUGS: dict[str, InjectedBug] = {
-    entry.name: entry
+    bug.name: bug
     for module in (
         dots,
         ids,
@@ -61,7 +61,7 @@ BUGS: dict[str, InjectedBug] = {
         expiry,
         slow_links,
     )
-    for entry in module.bug.entries
+    for bug in module.bug.entries
 }
 
 
@@ -75,26 +75,26 @@ class Detection(NamedTuple):
 
 
 def search(
-    entry: InjectedBug, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
+    bug: InjectedBug, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
 ) -> Detection | None:
     """Run seeds with the bug injected until one detects it. Return None if none does."""
     for seed in range(start, start + seeds_max):
-        drawn = entry.draw(seed, profile)
-        number, text = run_with_bug(entry, drawn)
+        drawn = bug.draw(seed, profile)
+        number, text = run_with_bug(bug, drawn)
         # A seed that also fails without the bug proves nothing.
-        if entry.explains(number, text) and not run(drawn, brief=True).violations:
+        if bug.explains(number, text) and not run(drawn, brief=True).violations:
             return Detection(seed - start + 1, number, seed, text)
     return None
 
 
-def run_with_bug(entry: InjectedBug, drawn: Draw) -> tuple[str, str]:
+def run_with_bug(bug: InjectedBug, drawn: Draw) -> tuple[str, str]:
     """Run a scenario with the bug injected, and return its first violation and report."""
-    with entry.injected():
-        report = run(drawn, brief=True, tracing=entry.twice)
+    with bug.injected():
+        report = run(drawn, brief=True, tracing=bug.twice)
         if report.violations:
             first = report.violations[0]
             return first.number, str(first)
-        if entry.twice and (differs := _differs(report, run(drawn))):
+        if bug.twice and (differs := _differs(report, run(drawn))):
             return "I16", differs
     return "", ""
 

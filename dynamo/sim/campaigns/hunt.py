@@ -45,10 +45,10 @@ INVARIANTS = (
 
 
 @dataclass(slots=True)
-class Quarry:
+class BugProgress:
     """One injected bug and the progress of the search for it."""
 
-    entry: InjectedBug
+    bug: InjectedBug
     next_seed: int = 0
     ended: int = 0
     caught: Outcome | None = None
@@ -69,57 +69,57 @@ class Quarry:
 
 
 @dataclass(slots=True)
-class Hunt:
+class BugSearch:
     """Searches for all injected bugs, or the named ones, with a limit on seeds per bug."""
 
     names: Sequence[str] = ()
     seeds_max: int = 300
     profile: str = "default"
     interrupted: bool = False
-    quarries: dict[str, Quarry] = field(default_factory=dict)
+    progress: dict[str, BugProgress] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.quarries = {name: Quarry(BUGS[name]) for name in self.names or BUGS}
+        self.progress = {name: BugProgress(BUGS[name]) for name in self.names or BUGS}
 
-    def more(self) -> Job | None:
+    def next_job(self) -> Job | None:
         """Return the next job, preferring an uncaught bug that no worker is running."""
-        loose = [
-            quarry
-            for quarry in self.quarries.values()
-            if quarry.caught is None and quarry.next_seed < self.seeds_max
+        uncaught = [
+            progress
+            for progress in self.progress.values()
+            if progress.caught is None and progress.next_seed < self.seeds_max
         ]
-        if not loose:
+        if not uncaught:
             return None
-        quarry = next((quarry for quarry in loose if not quarry.running), loose[0])
-        seed = quarry.next_seed
-        quarry.next_seed += 1
-        entry, profile = quarry.entry, quarry.entry.profile_for(self.profile)
-        draw = entry.draw(seed, profile) if entry.rare else None
-        return Job(seed, profile, entry.name, draw, story=False, twice=entry.twice, brief=True)
+        progress = next((progress for progress in uncaught if not progress.running), uncaught[0])
+        seed = progress.next_seed
+        progress.next_seed += 1
+        bug, profile = progress.bug, progress.bug.profile_for(self.profile)
+        draw = bug.draw(seed, profile) if bug.rare else None
+        return Job(seed, profile, bug.name, draw, story=False, twice=bug.twice, brief=True)
 
     def add(self, outcome: Outcome) -> None:
-        quarry = self.quarries[outcome.bug]
-        quarry.ended += 1
+        progress = self.progress[outcome.bug]
+        progress.ended += 1
         number, _, text = next(iter(outcome.violations), ("", "", ""))
-        if quarry.entry.explains(number, text) and (
-            quarry.caught is None or outcome.seed < quarry.caught.seed
+        if progress.bug.explains(number, text) and (
+            progress.caught is None or outcome.seed < progress.caught.seed
         ):
-            quarry.caught = outcome
+            progress.caught = outcome
 
     @property
-    def caught(self) -> list[Quarry]:
-        return [quarry for quarry in self.quarries.values() if quarry.caught is not None]
+    def caught(self) -> list[BugProgress]:
+        return [progress for progress in self.progress.values() if progress.caught is not None]
 
     @property
     def median_seeds(self) -> float:
-        return median([quarry.seeds for quarry in self.caught]) if self.caught else 0.0
+        return median([progress.seeds for progress in self.caught]) if self.caught else 0.0
 
     @property
     def first_by(self) -> dict[str, int]:
         """The number of bugs that each invariant reported first."""
         counts: dict[str, int] = {}
-        for quarry in self.caught:
-            counts[quarry.by] = counts.get(quarry.by, 0) + 1
+        for progress in self.caught:
+            counts[progress.by] = counts.get(progress.by, 0) + 1
         return dict(sorted(counts.items(), key=lambda item: _order(item[0])))
 
     @property
@@ -129,22 +129,22 @@ class Hunt:
 
     @property
     def clean(self) -> bool:
-        return len(self.caught) == len(self.quarries) and not self.idle
+        return len(self.caught) == len(self.progress) and not self.idle
 
-    def line(self, passed_s: float) -> str:
+    def progress_line(self, passed_s: float) -> str:
         """Return the progress line."""
-        ended = sum(quarry.ended for quarry in self.quarries.values())
-        busy = [name for name, quarry in self.quarries.items() if quarry.running > 0]
+        ended = sum(progress.ended for progress in self.progress.values())
+        busy = [name for name, progress in self.progress.items() if progress.running > 0]
         rate = ended / passed_s if passed_s else 0.0
         return (
-            f"{len(self.caught)} of {len(self.quarries)} bugs caught · {ended:,} seeds, "
+            f"{len(self.caught)} of {len(self.progress)} bugs caught · {ended:,} seeds, "
             f"{rate:.1f}/s · hunting {', '.join(busy[:2]) or 'none'}"
         )
 
     def plain(self) -> dict[str, Any]:
         """Return all results as JSON-serializable values."""
         return {
-            "planted": len(self.quarries),
+            "planted": len(self.progress),
             "caught": len(self.caught),
             "median_seeds": self.median_seeds,
             "clean": self.clean,
@@ -153,24 +153,24 @@ class Hunt:
             "entries": [
                 {
                     "name": name,
-                    "story": quarry.entry.description,
-                    "source": quarry.entry.source,
-                    "breaks": list(quarry.entry.invariants),
-                    "caught": quarry.caught is not None,
-                    "seeds": quarry.seeds or None,
-                    "tried": quarry.ended,
-                    "by": quarry.by or None,
-                    "text": _text(quarry),
+                    "story": progress.bug.description,
+                    "source": progress.bug.source,
+                    "breaks": list(progress.bug.invariants),
+                    "caught": progress.caught is not None,
+                    "seeds": progress.seeds or None,
+                    "tried": progress.ended,
+                    "by": progress.by or None,
+                    "text": _text(progress),
                 }
-                for name, quarry in self.quarries.items()
+                for name, progress in self.progress.items()
             ],
         }
 
 
-def _text(quarry: Quarry) -> str | None:
-    if quarry.caught is None:
+def _text(progress: BugProgress) -> str | None:
+    if progress.caught is None:
         return None
-    _, _, text = quarry.caught.violations[0]
+    _, _, text = progress.caught.violations[0]
     return text
 
 
