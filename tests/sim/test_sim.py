@@ -34,7 +34,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.sim import bugs
 from dynamo.sim.bugs.entry import Patcher
-from dynamo.sim.campaigns.farm import Farm
+from dynamo.sim.campaigns.farm import WorkerPool
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.sometimes import SOMETIMES, missed
 from dynamo.sim.checkers.history import Violation
@@ -99,8 +99,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
     """Run all selected seeds in parallel processes and return their outcomes."""
     jobs = [Job(seed, "short", digest=False) for seed in reversed(seeds_of(request.config))]
-    with Farm(JOBS) as farm:
-        finished = [each for each in farm.run(lambda: jobs.pop() if jobs else None) if each]
+    with WorkerPool(JOBS) as pool:
+        finished = [each for each in pool.run(lambda: jobs.pop() if jobs else None) if each]
     return {outcome.seed: outcome for outcome in finished}
 
 

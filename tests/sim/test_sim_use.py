@@ -22,7 +22,7 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.sim import bugs
-from dynamo.sim.campaigns.farm import Farm
+from dynamo.sim.campaigns.farm import WorkerPool
 from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.campaigns.lines import Lines, ranges
@@ -284,14 +284,14 @@ DIES = HANGS.replace("while", "if").replace("pass", "print('last words'); import
 RAISES = HANGS.replace("while", "if").replace("pass", "raise OSError('a broken simulator')")
 
 
-def a_farm(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> Farm:
+def a_pool(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> WorkerPool:
     source = prelude + "\nfrom dynamo.sim.campaigns.farm import serve\nserve()"
-    return Farm(jobs, limit_s=limit_s, command=["-c", source])
+    return WorkerPool(jobs, limit_s=limit_s, command=["-c", source])
 
 
-def outcomes(farm: Farm, *jobs: Job) -> dict[int, Outcome]:
+def outcomes(pool: WorkerPool, *jobs: Job) -> dict[int, Outcome]:
     left = list(jobs)
-    finished = farm.run(lambda: left.pop(0) if left else None)
+    finished = pool.run(lambda: left.pop(0) if left else None)
     return {outcome.seed: outcome for outcome in finished if outcome is not None}
 
 
@@ -302,17 +302,17 @@ def quick(seed: int, **how: Any) -> Job:
 
 @pytest.mark.net
 def test_seed_gives_the_same_run_in_workers_with_different_hash_seeds() -> None:
-    with a_farm() as farm:
-        assert len({worker.hash_seed for worker in farm.workers}) == 2
-        by_seed = outcomes(farm, *(quick(seed, twice=seed < 2) for seed in range(4)))
+    with a_pool() as pool:
+        assert len({worker.hash_seed for worker in pool.workers}) == 2
+        by_seed = outcomes(pool, *(quick(seed, twice=seed < 2) for seed in range(4)))
     assert [by_seed[seed].failure for seed in range(4)] == [""] * 4
     assert [by_seed[seed].twice for seed in range(4)] == [True, True, False, False]
 
 
 @pytest.mark.net
 def test_dependence_on_hash_order_is_detected() -> None:
-    with a_farm(HASH_ORDER, jobs=1) as farm:
-        outcome = farm.one(quick(1, twice=True))
+    with a_pool(HASH_ORDER, jobs=1) as pool:
+        outcome = pool.one(quick(1, twice=True))
     assert outcome.failure == DIFFERS
     assert outcome.numbers == ["I16"]
     assert "PYTHONHASHSEED=2" in outcome.story
@@ -321,8 +321,8 @@ def test_dependence_on_hash_order_is_detected() -> None:
 
 @pytest.mark.net
 def test_hanging_seed_fails_and_the_others_continue() -> None:
-    with a_farm(HANGS, limit_s=2.0) as farm:
-        by_seed = outcomes(farm, *map(quick, range(6)))
+    with a_pool(HANGS, limit_s=2.0) as pool:
+        by_seed = outcomes(pool, *map(quick, range(6)))
     assert [by_seed[seed].failure for seed in range(6)] == ["", "", "", HUNG, "", ""]
     assert "had not finished after 2 s" in by_seed[3].story
     assert by_seed[3].draw.startswith("seed 3")
@@ -330,16 +330,16 @@ def test_hanging_seed_fails_and_the_others_continue() -> None:
 
 @pytest.mark.net
 def test_crashed_worker_fails_its_seed_with_its_last_output() -> None:
-    with a_farm(DIES) as farm:
-        by_seed = outcomes(farm, *map(quick, range(6)))
+    with a_pool(DIES) as pool:
+        by_seed = outcomes(pool, *map(quick, range(6)))
     assert [by_seed[seed].failure for seed in range(6)] == ["", "", "", CRASHED, "", ""]
     assert "signal 6\nlast words" in by_seed[3].story
 
 
 @pytest.mark.net
 def test_simulator_exception_fails_the_seed_with_the_traceback() -> None:
-    with a_farm(RAISES) as farm:
-        by_seed = outcomes(farm, *map(quick, range(2, 5)))
+    with a_pool(RAISES) as pool:
+        by_seed = outcomes(pool, *map(quick, range(2, 5)))
     assert by_seed[3].failure == CRASHED
     assert "OSError: a broken simulator" in by_seed[3].story
 

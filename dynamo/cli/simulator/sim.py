@@ -143,10 +143,10 @@ def run(
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
-    more = _more(chosen, profile, plant, tally, until_s, failures)
+    next_job = _more(chosen, profile, plant, tally, until_s, failures)
     total = len(chosen) if len(chosen) < DRAWN_BELOW else None
     try:
-        _campaign(shell, tally, more, jobs=jobs, limit=limit, start=chosen.start, total=total)
+        _campaign(shell, tally, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
@@ -183,7 +183,7 @@ def _more(
 
     left: Iterator[int] = iter(seeds)
 
-    def more() -> Job | None:
+    def next_job() -> Job | None:
         late = until_s is not None and time.monotonic() >= until_s
         seed = None if late or len(tally.failed) >= failures else next(left, None)
         if seed is None:
@@ -191,26 +191,26 @@ def _more(
         twice = seed % TWICE_EVERY == 0
         return Job(seed, profile, bug, twice=twice, digest=twice)
 
-    return more
+    return next_job
 
 
 def _campaign(
     shell: Shell,
     tally: Tally,
-    more: Callable[[], Job | None],
+    next_job: Callable[[], Job | None],
     *,
     jobs: int,
     limit: float,
     start: int,
     total: int | None,
 ) -> None:
-    from dynamo.sim.campaigns.farm import Farm
+    from dynamo.sim.campaigns.farm import WorkerPool
 
     with (
         Live(shell, lambda: _line(tally, total, live.passed_s)) as live,
-        Farm(jobs, limit_s=limit, hash_seed=start) as farm,
+        WorkerPool(jobs, limit_s=limit, hash_seed=start) as pool,
     ):
-        for outcome in farm.run(more):
+        for outcome in pool.run(next_job):
             if outcome is not None:
                 tally.add(outcome)
                 if outcome.failure and not shell.json:
@@ -232,12 +232,12 @@ def _line(tally: Tally, total: int | None, passed_s: float) -> str:
 
 
 def _failure(outcome: Outcome) -> str:
-    more = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
-    more += f" --plant {outcome.bug}" if outcome.bug else ""
+    flags = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
+    flags += f" --plant {outcome.bug}" if outcome.bug else ""
     return (
         f"FAILED seed {outcome.seed} at {commit()}: {outcome.reason}\n{outcome.story}\n"
-        f"full timeline: dynamo sim replay {outcome.seed}{more}\n"
-        f"minimize it:   dynamo sim shrink {outcome.seed}{more}\n"
+        f"full timeline: dynamo sim replay {outcome.seed}{flags}\n"
+        f"minimize it:   dynamo sim shrink {outcome.seed}{flags}\n"
     )
 
 
@@ -298,16 +298,16 @@ def zoo(
     0 if every bug is caught and, when all bugs are run, every invariant is the first to report at
     least one.
     """
-    from dynamo.sim.campaigns.farm import Farm
+    from dynamo.sim.campaigns.farm import WorkerPool
     from dynamo.sim.campaigns.hunt import BugSearch
 
     search = BugSearch(names, seeds_max, profile)
     try:
         with (
             Live(shell, lambda: search.progress_line(live.passed_s)) as live,
-            Farm(jobs or cores(), limit_s=limit) as farm,
+            WorkerPool(jobs or cores(), limit_s=limit) as pool,
         ):
-            for outcome in farm.run(search.next_job):
+            for outcome in pool.run(search.next_job):
                 if outcome is not None:
                     search.add(outcome)
                 live.tick()

@@ -235,19 +235,19 @@ def shrink(
     runs the file from then on, and it must pass once the bug is fixed. The exit code is 0 if the
     file was written, and 1 if there was nothing to shrink.
     """
-    from dynamo.sim.campaigns.farm import Farm
+    from dynamo.sim.campaigns.farm import WorkerPool
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
 
     job = asked(what, profile, plant)
-    with Farm(1, limit_s=limit) as farm:
-        first = farm.one(_twice(job, True))
+    with WorkerPool(1, limit_s=limit) as pool:
+        first = pool.one(_twice(job, True))
         if first.failure not in (BROKEN, DIFFERS):
             return _nothing(shell, job, first)
         number = number or first.numbers[0]
         if number not in first.numbers:
             raise click.UsageError(f"seed {job.seed} violates only {join_words(first.numbers)}")
-        shrinker, complete = _shrunk(shell, farm, job, number, first, within)
-        last = farm.one(_as_job(job, shrinker.best, number, story=True))
+        shrinker, complete = _shrunk(shell, pool, job, number, first, within)
+        last = pool.one(_as_job(job, shrinker.best, number, story=True))
     regression = _regression(shrinker, job, number, last, sentence)
     path = out or (SEEDS if SEEDS.is_dir() else Path()) / f"{number}-{job.seed}.json"
     from dynamo.sim.runs import regress
@@ -294,7 +294,7 @@ def _nothing(shell: Shell, job: Job, first: Outcome) -> int:
 
 
 def _shrunk(
-    shell: Shell, farm: Any, job: Job, number: str, first: Outcome, within_s: float
+    shell: Shell, pool: Any, job: Job, number: str, first: Outcome, within_s: float
 ) -> tuple[Shrinker, bool]:
     """Shrink until done, out of time or interrupted. Also return whether it was done."""
     from dynamo.sim.runs.shrink import Shrinker
@@ -306,14 +306,14 @@ def _shrunk(
         try:
             candidate = next(steps)
             # A candidate that runs much longer than the original is not simpler.
-            farm.limit_s = min(farm.limit_s, 5.0 + 3 * first.cpu_s)
+            pool.limit_s = min(pool.limit_s, 5.0 + 3 * first.cpu_s)
             while live.passed_s < within_s:
-                outcome = farm.one(_as_job(job, candidate, number), live.tick)
+                outcome = pool.one(_as_job(job, candidate, number), live.tick)
                 candidate = steps.send(_trial(outcome))
         except StopIteration:
             return shrinker, True
         except KeyboardInterrupt:
-            farm.close()
+            pool.close()
             live.interrupt("Interrupted: this is the smallest scenario found so far.")
     return shrinker, False
 

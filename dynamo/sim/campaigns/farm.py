@@ -40,11 +40,11 @@ from dynamo.sim.runs.simulation import run
 
 LIMIT_S = 60.0
 COMMAND = ("-m", "dynamo.sim.campaigns.farm")
-PATIENCE = 10  # the real-time limit, as a multiple of the CPU time limit
+WALL_TIME_FACTOR = 10  # the real-time limit, as a multiple of the CPU time limit
 TICK_S = 0.2
-ENDING_S = 2.0
+EXIT_WAIT_S = 2.0
 TAIL_BYTES = 2_000
-GARBAGE_FROM = 200_000  # objects
+GC_THRESHOLD = 200_000  # objects
 HASH_SEEDS = 4_294_967_295  # the maximum PYTHONHASHSEED
 
 
@@ -79,31 +79,31 @@ def perform(job: Job) -> Outcome:
 
 
 # A worker, its process, and one line of output; b"" means end of file.
-Answer = tuple["Worker", "subprocess.Popen[bytes]", bytes]
+WorkerOutput = tuple["Worker", "subprocess.Popen[bytes]", bytes]
 
 
 class Worker:
     """The parent's handle on one worker process."""
 
     def __init__(
-        self, hash_seed: int, answers: queue.Queue[Answer], command: Sequence[str]
+        self, hash_seed: int, results: queue.Queue[WorkerOutput], command: Sequence[str]
     ) -> None:
         self.hash_seed = hash_seed
         self.job: Job | None = None
         self._began_s = self._cpu_s = 0.0  # the job's start time, and the process's CPU time then
-        self._look_s = 0.0  # the job cannot be overdue before this time
-        self._answers = answers
+        self._next_check_s = 0.0  # the job cannot be overdue before this time
+        self._results = results
         self._command = command
         self._popen: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None  # the process's stderr output
         self._listener: threading.Thread | None = None
 
-    def give(self, job: Job, limit_s: float) -> None:
+    def assign(self, job: Job, limit_s: float) -> None:
         """Send a job to the process, starting one if necessary."""
         popen = self._popen or self._start()
         self.job = job
         self._began_s, self._cpu_s = time.monotonic(), _cpu_s(popen.pid)
-        self._look_s = self._began_s + limit_s
+        self._next_check_s = self._began_s + limit_s
         assert popen.stdin is not None
         with suppress(BrokenPipeError):  # a crash is detected when its output ends
             popen.stdin.write(msgspec.json.encode(job) + b"\n")
@@ -115,11 +115,11 @@ class Worker:
         CPU time is used because other programs may slow the run down.
         """
         now_s = time.monotonic()
-        if self.job is None or self._popen is None or now_s < self._look_s:
+        if self.job is None or self._popen is None or now_s < self._next_check_s:
             return False
         left_s = limit_s - (_cpu_s(self._popen.pid) - self._cpu_s)
-        self._look_s = now_s + left_s
-        return left_s <= 0 or now_s - self._began_s > PATIENCE * limit_s
+        self._next_check_s = now_s + left_s
+        return left_s <= 0 or now_s - self._began_s > WALL_TIME_FACTOR * limit_s
 
     def _start(self) -> subprocess.Popen[bytes]:
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  closed when the process is stopped
@@ -139,8 +139,8 @@ class Worker:
         assert popen.stdout is not None
         with popen.stdout as lines:
             for line in lines:
-                self._answers.put((self, popen, line))
-        self._answers.put((self, popen, b""))
+                self._results.put((self, popen, line))
+        self._results.put((self, popen, b""))
 
     def is_current(self, popen: subprocess.Popen[bytes]) -> bool:
         """Whether this is the worker's current process. Results from a stopped one are ignored."""
@@ -157,7 +157,7 @@ class Worker:
             return ""
         if ended:
             with suppress(subprocess.TimeoutExpired):
-                popen.wait(ENDING_S)
+                popen.wait(EXIT_WAIT_S)
         code = popen.poll()
         popen.kill()
         popen.wait()
@@ -172,7 +172,7 @@ class Worker:
         return f"{how}\n{last}".rstrip()
 
 
-class Farm:
+class WorkerPool:
     """Runs at most `jobs` processes concurrently. Close it, or use it in a `with` block."""
 
     def __init__(
@@ -185,13 +185,13 @@ class Farm:
     ) -> None:
         self._jobs = jobs
         self.limit_s = limit_s
-        self._answers: queue.Queue[Answer] = queue.Queue()
+        self._results: queue.Queue[WorkerOutput] = queue.Queue()
         # Running a seed twice needs two processes, even on one core.
         self.workers = [
-            Worker(1 + (hash_seed + i) % HASH_SEEDS, self._answers, command)
+            Worker(1 + (hash_seed + i) % HASH_SEEDS, self._results, command)
             for i in range(max(2, jobs))
         ]
-        self._again: list[tuple[Job, Outcome, Worker]] = []  # to repeat in another worker
+        self._reruns: list[tuple[Job, Outcome, Worker]] = []  # to repeat in another worker
         self._first: dict[Worker, tuple[Outcome, Worker]] = {}  # first result of each rerun
 
     def __enter__(self) -> Self:
@@ -209,21 +209,21 @@ class Farm:
         """Stop all workers and discard their jobs."""
         for worker in self.workers:
             worker.stop()
-        self._again.clear()
+        self._reruns.clear()
         self._first.clear()
 
-    def run(self, more: Callable[[], Job | None]) -> Iterator[Outcome | None]:
+    def run(self, next_job: Callable[[], Job | None]) -> Iterator[Outcome | None]:
         """Yield outcomes as they arrive, until all jobs are finished.
 
-        `more` is called whenever a worker is free, and returns a job, or None if there is none now.
-        None is yielded periodically so that the caller can do other work.
+        `next_job` is called whenever a worker is free, and returns a job, or None if there is none
+        now. None is yielded periodically so that the caller can do other work.
         """
         while True:
-            self._feed(more)
+            self._feed(next_job)
             if not any(worker.job for worker in self.workers):
                 return
             try:
-                worker, popen, line = self._answers.get(timeout=TICK_S)
+                worker, popen, line = self._results.get(timeout=TICK_S)
             except queue.Empty:
                 yield None
             else:
@@ -242,22 +242,22 @@ class Farm:
             tick()
         raise AssertionError("every job has an outcome")
 
-    def _feed(self, more: Callable[[], Job | None]) -> None:
+    def _feed(self, next_job: Callable[[], Job | None]) -> None:
         """Give work to idle workers, second runs first."""
         idle = [worker for worker in self.workers if worker.job is None]
         free = self._jobs - (len(self.workers) - len(idle))
-        for job, outcome, ran in self._again[:]:
+        for job, outcome, ran in self._reruns[:]:
             other = next((worker for worker in idle if worker is not ran), None)
             if free > 0 and other is not None:
-                self._again.remove((job, outcome, ran))
+                self._reruns.remove((job, outcome, ran))
                 idle.remove(other)
                 self._first[other] = (outcome, ran)
-                other.give(job, self.limit_s)
+                other.assign(job, self.limit_s)
                 free -= 1
         for worker in idle[: max(0, free)]:
-            if (new := more()) is None:
+            if (new := next_job()) is None:
                 return
-            worker.give(new, self.limit_s)
+            worker.assign(new, self.limit_s)
 
     def _ended(self, worker: Worker, line: bytes) -> Outcome | None:
         """Handle a worker's result or crash (no line). None means the seed is rerun elsewhere."""
@@ -275,7 +275,7 @@ class Farm:
             earlier, earlier_worker = first
             return _compared(earlier, earlier_worker.hash_seed, outcome, worker.hash_seed)
         if job.twice and not outcome.failure:
-            self._again.append((job, outcome, worker))
+            self._reruns.append((job, outcome, worker))
             return None
         return outcome
 
@@ -284,7 +284,7 @@ class Farm:
         assert job is not None
         self._first.pop(worker, None)
         worker.stop()
-        used = f"{self.limit_s:g} s of CPU time, or {PATIENCE} times that in elapsed time"
+        used = f"{self.limit_s:g} s of CPU time, or {WALL_TIME_FACTOR} times that in elapsed time"
         return _failed(job, HUNG, f"it had not finished after {used}")
 
 
@@ -338,13 +338,13 @@ def _environment(hash_seed: int) -> dict[str, str]:
 
 def serve() -> None:
     """Run jobs until the input closes, and then exit even in the middle of a job."""
-    answers = os.fdopen(os.dup(1), "wb")
+    results = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep stray output out of the results
     jobs: queue.Queue[bytes] = queue.Queue()
     threading.Thread(target=_read, args=(jobs,), daemon=True).start()
     # A run keeps most of its objects until it ends, so collecting during it finds little.
     gc.freeze()
-    gc.set_threshold(GARBAGE_FROM)
+    gc.set_threshold(GC_THRESHOLD)
     decode = msgspec.json.Decoder(Job).decode
     while True:
         job = decode(jobs.get())
@@ -352,8 +352,8 @@ def serve() -> None:
             outcome = perform(job)
         except Exception:
             outcome = _failed(job, CRASHED, traceback.format_exc())
-        answers.write(msgspec.json.encode(outcome) + b"\n")
-        answers.flush()
+        results.write(msgspec.json.encode(outcome) + b"\n")
+        results.flush()
         gc.collect()  # free the whole world, so that the next run reuses cached memory
 
 

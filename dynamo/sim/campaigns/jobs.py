@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from dynamo.sim.runs.profiles import PROFILES, Draw
 
 BROKEN, CRASHED, HUNG, DIFFERS = "broken", "crashed", "hung", "differs"
-MEANS = {
+FAILURE_REASONS = {
     BROKEN: "an invariant was violated",
     CRASHED: "the process that ran it died",
     HUNG: "it did not finish in time",
@@ -40,7 +40,7 @@ class Outcome:
     """The JSON-serializable result of one seed."""
 
     seed: int
-    failure: str = ""  # "" or why the seed counts as failed, see MEANS
+    failure: str = ""  # "" or why the seed counts as failed, see FAILURE_REASONS
     violations: list[tuple[str, str, str]] = field(default_factory=list)  # invariant, key, text
     digest: str = ""
     nodes: int = 0
@@ -66,5 +66,5 @@ class Outcome:
     @property
     def reason(self) -> str:
         """A one-line description of the failure."""
-        means = MEANS.get(self.failure, "clean")
+        means = FAILURE_REASONS.get(self.failure, "clean")
         return f"{means}: {', '.join(self.numbers)}" if self.failure == BROKEN else means
