@@ -16,7 +16,7 @@ from dynamo.core.base.spaces import CORRUPT, HINTS, IDS, META, OBJECTS, RING
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
-from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
+from dynamo.sim.campaigns.sometimes import GROUPS, RARE_STATES, missed
 from dynamo.sim.checkers import disks, lasting
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.lasting import LwwChecker
@@ -502,11 +502,11 @@ def test_module_docstring_lists_every_judge_and_its_invariants() -> None:
 
 
 def test_rare_states_are_unique_and_described() -> None:
-    assert len(SOMETIMES) == len(set(SOMETIMES)) >= 60
+    assert len(RARE_STATES) == len(set(RARE_STATES)) >= 60
     assert all(meaning for group in GROUPS.values() for meaning in group.values())
-    assert missed({}) == list(SOMETIMES)
-    assert missed(dict.fromkeys(SOMETIMES, 1)) == []
-    assert missed(dict.fromkeys(SOMETIMES[1:], 1)) == [SOMETIMES[0]]
+    assert missed({}) == list(RARE_STATES)
+    assert missed(dict.fromkeys(RARE_STATES, 1)) == []
+    assert missed(dict.fromkeys(RARE_STATES[1:], 1)) == [RARE_STATES[0]]
 
 
 # --- Last write wins ------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ from dynamo.sim import bugs
 from dynamo.sim.bugs.entry import Patcher
 from dynamo.sim.campaigns.farm import WorkerPool
 from dynamo.sim.campaigns.jobs import Job, Outcome
-from dynamo.sim.campaigns.sometimes import SOMETIMES, missed
+from dynamo.sim.campaigns.sometimes import RARE_STATES, missed
 from dynamo.sim.checkers.history import Violation
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import only_copy
@@ -125,7 +125,7 @@ def test_seeds_cover_every_fault_and_most_rare_states(
     wanted = [f"fault {kind}" for kind in KINDS]
     assert [what for what in wanted if not marks.get(what)] == []
     # The rarest states need campaigns of thousands of seeds.
-    assert len(missed(marks)) <= len(SOMETIMES) // 10, missed(marks)
+    assert len(missed(marks)) <= len(RARE_STATES) // 10, missed(marks)
 
 
 @pytest.mark.slow

@@ -25,8 +25,8 @@ from dynamo.sim import bugs
 from dynamo.sim.campaigns.farm import WorkerPool
 from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
-from dynamo.sim.campaigns.lines import Lines, ranges
-from dynamo.sim.campaigns.tally import SOMETIMES_FROM, Tally
+from dynamo.sim.campaigns.lines import LineCoverage, ranges
+from dynamo.sim.campaigns.tally import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.hardware.network import Weather
 from dynamo.sim.runs import regress
 from dynamo.sim.runs.profiles import Draw, short
@@ -224,15 +224,17 @@ def an_outcome(seed: int = 1, **changes: Any) -> Outcome:
     return replace(first, **changes)
 
 
-def a_tally(seeds: int, *sometimes: str, demanding: bool = True, **changes: Any) -> Tally:
-    tally = Tally(sometimes, demanding)
+def totals_of(
+    seeds: int, *rare_states: str, require_states: bool = True, **changes: Any
+) -> CampaignTotals:
+    totals = CampaignTotals(rare_states, require_states)
     for seed in range(seeds):
-        tally.add(an_outcome(seed, **changes))
-    return tally
+        totals.add(an_outcome(seed, **changes))
+    return totals
 
 
 def test_campaign_totals() -> None:
-    summary = a_tally(180, "siblings seen", "never seen").plain()
+    summary = totals_of(180, "siblings seen", "never seen").plain()
     assert summary["seeds"] == 180
     assert summary["simulated_hours"] == 1.0
     assert summary["ops_checked"] == 18_000
@@ -246,21 +248,23 @@ def test_campaign_totals() -> None:
 
 def test_large_campaign_fails_if_it_reaches_too_few_rare_states() -> None:
     names = ["siblings seen", *(f"state {i}" for i in range(20))]
-    few = a_tally(SOMETIMES_FROM - 1, *names)
+    few = totals_of(RARE_STATES_FROM - 1, *names)
     assert few.clean
-    enough = a_tally(SOMETIMES_FROM, *names)
-    assert enough.too_narrow
+    enough = totals_of(RARE_STATES_FROM, *names)
+    assert enough.too_few_rare_states
     assert not enough.clean
-    assert a_tally(SOMETIMES_FROM, *names, demanding=False).clean, "calm profiles are exempt"
-    assert a_tally(SOMETIMES_FROM, *names[:2], marks=dict.fromkeys(names, 1)).clean
+    assert totals_of(RARE_STATES_FROM, *names, require_states=False).clean, (
+        "calm profiles are exempt"
+    )
+    assert totals_of(RARE_STATES_FROM, *names[:2], marks=dict.fromkeys(names, 1)).clean
 
 
 def test_one_failed_seed_fails_the_campaign() -> None:
-    tally = a_tally(3)
-    tally.add(an_outcome(7, failure=BROKEN, violations=[("I1", "k0", "x is lost")]))
-    assert not tally.clean
-    assert tally.plain()["failed"][0]["numbers"] == ["I1"]
-    assert ("failed", "1: I1 in 1") in tally.rows()
+    totals = totals_of(3)
+    totals.add(an_outcome(7, failure=BROKEN, violations=[("I1", "k0", "x is lost")]))
+    assert not totals.clean
+    assert totals.plain()["failed"][0]["numbers"] == ["I1"]
+    assert ("failed", "1: I1 in 1") in totals.rows()
 
 
 # --- Many seeds in several processes --------------------------------------------------------------
@@ -569,7 +573,7 @@ def test_list_of_judged_invariants_matches_the_source() -> None:
 
 def test_coverage_counts_only_lines_inside_functions() -> None:
     text = "import sys\nclass C:\n x = 1\n def f(self, a):\n  if a:\n   return 1\n  return 2\n"
-    lines = Lines({"made-up.py": text})
+    lines = LineCoverage({"made-up.py": text})
     scope: dict[str, Any] = {}
     exec(compile(text, "made-up.py", "exec"), scope)
     with lines:

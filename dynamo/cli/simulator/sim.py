@@ -29,7 +29,7 @@ from dynamo.client.formatting import duration_text, join_words, plural
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.hunt import BugSearch
     from dynamo.sim.campaigns.jobs import Job, Outcome
-    from dynamo.sim.campaigns.tally import Tally
+    from dynamo.sim.campaigns.tally import CampaignTotals
 
 COUNT = 200
 TWICE_EVERY = 20
@@ -130,23 +130,23 @@ def run(
     of 500 seeds or more reaches less than 95 % of the expected rare states.
     """
     from dynamo.sim.bugs import BUGS
-    from dynamo.sim.campaigns.sometimes import SOMETIMES
-    from dynamo.sim.campaigns.tally import Tally
+    from dynamo.sim.campaigns.sometimes import RARE_STATES
+    from dynamo.sim.campaigns.tally import CampaignTotals
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
     profile = BUGS[plant].profile_for(profile) if plant else profile
     # Only the default profile, with no injected bug, is expected to reach the rare states.
-    tally = Tally(SOMETIMES, demanding=profile == "default" and not plant)
+    totals = CampaignTotals(RARE_STATES, require_states=profile == "default" and not plant)
     shell.notify(f"seeds from {chosen.start}, profile {profile}, {commit()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
-    next_job = _more(chosen, profile, plant, tally, until_s, failures)
+    next_job = _more(chosen, profile, plant, totals, until_s, failures)
     total = len(chosen) if len(chosen) < DRAWN_BELOW else None
     try:
-        _campaign(shell, tally, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
+        _campaign(shell, totals, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
@@ -160,10 +160,10 @@ def run(
         "interrupted": interrupted,
     }
     if shell.json:
-        shell.emit({**tally.plain(), **about})
+        shell.emit({**totals.plain(), **about})
     else:
-        _table(shell, tally, about)
-    return exits.INTERRUPTED if interrupted else exits.OK if tally.clean else exits.FAILED
+        _table(shell, totals, about)
+    return exits.INTERRUPTED if interrupted else exits.OK if totals.clean else exits.FAILED
 
 
 def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> range:
@@ -176,7 +176,12 @@ def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> ran
 
 
 def _more(
-    seeds: range, profile: str, bug: str, tally: Tally, until_s: float | None, failures: int
+    seeds: range,
+    profile: str,
+    bug: str,
+    totals: CampaignTotals,
+    until_s: float | None,
+    failures: int,
 ) -> Callable[[], Job | None]:
     """Return a function that supplies jobs until the seed, time or failure limit is reached."""
     from dynamo.sim.campaigns.jobs import Job
@@ -185,7 +190,7 @@ def _more(
 
     def next_job() -> Job | None:
         late = until_s is not None and time.monotonic() >= until_s
-        seed = None if late or len(tally.failed) >= failures else next(left, None)
+        seed = None if late or len(totals.failed) >= failures else next(left, None)
         if seed is None:
             return None
         twice = seed % TWICE_EVERY == 0
@@ -196,7 +201,7 @@ def _more(
 
 def _campaign(
     shell: Shell,
-    tally: Tally,
+    totals: CampaignTotals,
     next_job: Callable[[], Job | None],
     *,
     jobs: int,
@@ -207,27 +212,27 @@ def _campaign(
     from dynamo.sim.campaigns.farm import WorkerPool
 
     with (
-        Live(shell, lambda: _line(tally, total, live.passed_s)) as live,
+        Live(shell, lambda: _line(totals, total, live.passed_s)) as live,
         WorkerPool(jobs, limit_s=limit, hash_seed=start) as pool,
     ):
         for outcome in pool.run(next_job):
             if outcome is not None:
-                tally.add(outcome)
+                totals.add(outcome)
                 if outcome.failure and not shell.json:
                     live.interrupt(_failure(outcome))
             live.tick()
 
 
-def _line(tally: Tally, total: int | None, passed_s: float) -> str:
+def _line(totals: CampaignTotals, total: int | None, passed_s: float) -> str:
     of = f" of {total:,}" if total else ""
-    rate = tally.seeds / passed_s if passed_s else 0.0
+    rate = totals.seeds / passed_s if passed_s else 0.0
     left = ""
     if total and rate:
-        left = f" · {duration_text((total - tally.seeds) / rate)} left"
+        left = f" · {duration_text((total - totals.seeds) / rate)} left"
     return (
-        f"{tally.seeds:,}{of} seeds · {rate:,.1f}/s · {tally.hours:,.1f} h simulated, "
-        f"{tally.simulated_ms / 1000 / (passed_s or 1):,.0f} x real time · "
-        f"{len(tally.failed)} failed{left}"
+        f"{totals.seeds:,}{of} seeds · {rate:,.1f}/s · {totals.hours:,.1f} h simulated, "
+        f"{totals.simulated_ms / 1000 / (passed_s or 1):,.0f} x real time · "
+        f"{len(totals.failed)} failed{left}"
     )
 
 
@@ -241,20 +246,20 @@ def _failure(outcome: Outcome) -> str:
     )
 
 
-def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
-    if not tally.seeds:
+def _table(shell: Shell, totals: CampaignTotals, about: dict[str, Any]) -> None:
+    if not totals.seeds:
         shell.print("No seed finished.")
         return
-    rows = tally.rows()
+    rows = totals.rows()
     shell.print(show.table(("", ""), [*rows, ("took", f"{duration_text(about['wall_s'])}")]))
     if about["interrupted"]:
         shell.print("\nInterrupted; the results cover the seeds that finished.")
-    elif tally.failed:
-        shell.print(f"\nFAILED: {plural(len(tally.failed), 'seed')} of {tally.seeds:,}.")
-    elif tally.too_narrow:
+    elif totals.failed:
+        shell.print(f"\nFAILED: {plural(len(totals.failed), 'seed')} of {totals.seeds:,}.")
+    elif totals.too_few_rare_states:
         shell.print(
-            f"\nFAILED: no invariant was violated, but only {tally.hit} of {len(tally.sometimes)} "
-            "rare states were reached. At least 95 % are required."
+            f"\nFAILED: no invariant was violated, but only {totals.hit} of "
+            f"{len(totals.rare_states)} rare states were reached. At least 95 % are required."
         )
     else:
         shell.print("\nClean: no invariant was violated.")

@@ -444,8 +444,8 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
 def core_lines() -> Any:
     """Return a coverage tracer for every function in dynamo/core."""
     import dynamo.core
-    from dynamo.sim.campaigns.lines import Lines
+    from dynamo.sim.campaigns.lines import LineCoverage
 
     assert dynamo.core.__file__ is not None
     files = sorted(Path(dynamo.core.__file__).parent.rglob("*.py"))
-    return Lines({str(file): file.read_text("utf-8") for file in files})
+    return LineCoverage({str(file): file.read_text("utf-8") for file in files})

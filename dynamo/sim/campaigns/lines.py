@@ -1,6 +1,6 @@
 """Measures the line coverage of the core during simulation.
 
-    with Lines(files) as lines:
+    with LineCoverage(files) as lines:
         run(7)
     lines.missed()       {file: line numbers}, of those inside functions
 
@@ -19,7 +19,7 @@ from typing import Any, Self
 Tracer = Callable[[FrameType, str, Any], Any]
 
 
-class Lines:
+class LineCoverage:
     """A context manager that traces some files. `sources` maps file names to their text."""
 
     def __init__(self, sources: Mapping[str, str]) -> None:

@@ -136,9 +136,9 @@ GROUPS: dict[str, dict[str, str]] = {
     },
 }
 
-SOMETIMES: tuple[str, ...] = tuple(name for group in GROUPS.values() for name in group)
+RARE_STATES: tuple[str, ...] = tuple(name for group in GROUPS.values() for name in group)
 
 
 def missed(marks: Mapping[str, int]) -> list[str]:
     """Return the states that no seed reached, in the order of `GROUPS`."""
-    return [name for name in SOMETIMES if not marks.get(name)]
+    return [name for name in RARE_STATES if not marks.get(name)]

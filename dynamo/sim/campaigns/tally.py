@@ -1,8 +1,8 @@
 """Aggregates the outcomes of a campaign into totals, a verdict and a summary table.
 
 A campaign passes if every seed finishes without a violation and repeated seeds give the same
-digest. With `SOMETIMES_FROM` seeds or more, it must also reach `SOMETIMES_SHARE` of the states in
-`sometimes.SOMETIMES`, so that it cannot pass by exercising nothing.
+digest. With `RARE_STATES_FROM` seeds or more, it must also reach `RARE_STATES_SHARE` of the states
+in `sometimes.RARE_STATES`, so that it cannot pass by exercising nothing.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Any
 
 from dynamo.sim.campaigns.jobs import Outcome
 
-SOMETIMES_FROM = 500
-SOMETIMES_SHARE = 0.95
+RARE_STATES_FROM = 500
+RARE_STATES_SHARE = 0.95
 FAULT = "fault "
 
 
-class Tally:
+class CampaignTotals:
     """Running totals over outcomes, which may arrive in any order."""
 
-    def __init__(self, sometimes: Sequence[str] = (), demanding: bool = True) -> None:
-        self.sometimes = tuple(sometimes)
-        self._demanding = demanding  # whether too few rare states fail the campaign
+    def __init__(self, rare_states: Sequence[str] = (), require_states: bool = True) -> None:
+        self.rare_states = tuple(rare_states)
+        self._require_states = require_states  # whether too few rare states fail the campaign
         self.seeds = 0
         self.twice = 0
         self.failed: list[Outcome] = []
@@ -81,21 +81,21 @@ class Tally:
     @property
     def missed(self) -> list[str]:
         """States that were meant to be reached and never were."""
-        return [what for what in self.sometimes if not self.marks.get(what)]
+        return [what for what in self.rare_states if not self.marks.get(what)]
 
     @property
     def hit(self) -> int:
-        return len(self.sometimes) - len(self.missed)
+        return len(self.rare_states) - len(self.missed)
 
     @property
-    def too_narrow(self) -> bool:
+    def too_few_rare_states(self) -> bool:
         """Whether the campaign reached too few rare states for its number of seeds."""
-        wanted = SOMETIMES_SHARE * len(self.sometimes)
-        return self._demanding and self.seeds >= SOMETIMES_FROM and self.hit < wanted
+        wanted = RARE_STATES_SHARE * len(self.rare_states)
+        return self._require_states and self.seeds >= RARE_STATES_FROM and self.hit < wanted
 
     @property
     def clean(self) -> bool:
-        return not self.failed and not self.too_narrow
+        return not self.failed and not self.too_few_rare_states
 
     def plain(self) -> dict[str, Any]:
         """Return all results as JSON-serializable values."""
@@ -106,7 +106,7 @@ class Tally:
             "events": self.events,
             "ops_checked": self.ops_checked,
             "sometimes_hit": self.hit,
-            "sometimes_defined": len(self.sometimes),
+            "sometimes_defined": len(self.rare_states),
             "clean": self.clean,
             "ops": self.ops,
             "events_per_s": round(self.events_per_s),
@@ -146,7 +146,7 @@ class Tally:
             ("operations", f"{self.ops_checked:,} checked: {ops}"),
             ("faults", f"{sum(self.faults.values()):,} injected: {faults}"),
         ]
-        if self.sometimes:
+        if self.rare_states:
             rows.append(("rare states", self._reached()))
         return rows
 
@@ -162,4 +162,4 @@ class Tally:
 
     def _reached(self) -> str:
         missed = f"; missed: {', '.join(self.missed)}" if self.missed else ""
-        return f"{self.hit} of {len(self.sometimes)} reached{missed}"
+        return f"{self.hit} of {len(self.rare_states)} reached{missed}"

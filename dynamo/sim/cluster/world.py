@@ -206,7 +206,7 @@ class World:
         self.now_ms = max(self.now_ms, until_ms)
 
     def mark(self, what: str, count: int = 1) -> None:
-        """Count a state worth reaching (a `sometimes` point)."""
+        """Count a state worth reaching (see `campaigns.sometimes`)."""
         self.marks[what] = self.marks.get(what, 0) + count
 
     # --- frames ---------------------------------------------------------------------------------
