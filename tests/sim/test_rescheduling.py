@@ -13,13 +13,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.items import IN, LEFT
 from dynamo.core.cluster.ring import full_key
-from dynamo.sim.campaigns.rescheduling import CONFIG, PATIENCE_MS, Scheduler, run
+from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
 
 FOUNDERS = ["a", "b", "c"]
 
 
-def started(*extra: str, seed: int = 1) -> Scheduler:
-    world = Scheduler(seed, FOUNDERS)
+def started(*extra: str, seed: int = 1) -> PodScheduler:
+    world = PodScheduler(seed, FOUNDERS)
     for pod in (*FOUNDERS, *extra):
         world.start(pod)
     settle(world)
@@ -28,38 +28,38 @@ def started(*extra: str, seed: int = 1) -> Scheduler:
     return world
 
 
-def settle(world: Scheduler) -> None:
-    assert world.run(PATIENCE_MS, world.is_settled), {
+def settle(world: PodScheduler) -> None:
+    assert world.run(SETTLE_LIMIT_MS, world.is_settled), {
         pod: node.cluster.closed for pod, node in world.nodes.items()
     }
 
 
-def change(world: Scheduler, what: str, **body: Any) -> dict[str, Any]:
+def change(world: PodScheduler, what: str, **body: Any) -> dict[str, Any]:
     response = world.request("a", m.Change(1, 1_000, what, json.dumps(body).encode()))
     assert isinstance(response, m.Changed)
     return json.loads(response.body)
 
 
-def commit(world: Scheduler, verb: str, node: str, **flags: bool) -> None:
+def commit(world: PodScheduler, verb: str, node: str, **flags: bool) -> None:
     assert change(world, "stage", verb=verb, node=node, **flags).get("error") is None
     assert "task" in change(world, "commit", plan=change(world, "plan")["plan"])
     tasks: Any = world.nodes["a"].inspection.handlers["tasks"]
-    assert world.run(PATIENCE_MS, lambda: tasks()["tasks"][0]["state"] == "done")
+    assert world.run(SETTLE_LIMIT_MS, lambda: tasks()["tasks"][0]["state"] == "done")
 
 
-def put(world: Scheduler, pod: str, key: str, w: int = 0) -> bool:
+def put(world: PodScheduler, pod: str, key: str, w: int = 0) -> bool:
     full, put_id = full_key(b"b", key.encode()), world.rng.randbytes(16)
     request = m.Put(1, 3_000, full, 0, 0, m.BLIND, b"", put_id, 0, w, 0, m.SLOPPY, 0, b"\0v")
     return isinstance(world.request(pod, request), m.PutOk)
 
 
-def has(world: Scheduler, pod: str, key: str) -> bool:
+def has(world: PodScheduler, pod: str, key: str) -> bool:
     response = world.request(pod, m.Get(1, 3_000, full_key(b"b", key.encode()), 0, 0, 3, 0, 0))
     assert isinstance(response, m.GetOk), response
     return bool(response.values)
 
 
-def reason(world: Scheduler, pod: str) -> str:
+def reason(world: PodScheduler, pod: str) -> str:
     closed = world.nodes[pod].cluster.closed
     return closed[1] if closed else ""
 
@@ -69,7 +69,7 @@ def reason(world: Scheduler, pod: str) -> str:
 
 @pytest.mark.parametrize("order", list(permutations(FOUNDERS)), ids="".join)
 def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
-    world = Scheduler(1, FOUNDERS)
+    world = PodScheduler(1, FOUNDERS)
     for pod in ("extra", *order[:2]):
         world.start(pod)
     world.run(8_000)
@@ -104,7 +104,7 @@ def test_an_injected_bootstrap_bug_is_caught(bug: Any, monkeypatch: pytest.Monke
 
 
 def test_founders_with_different_settings_do_not_bootstrap() -> None:
-    world = Scheduler(1, FOUNDERS)
+    world = PodScheduler(1, FOUNDERS)
     for pod in FOUNDERS:
         world.start(pod, config=replace(CONFIG, n=2) if pod == "c" else CONFIG)
     world.run(10_000)

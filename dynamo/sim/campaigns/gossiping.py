@@ -34,7 +34,7 @@ DELAY_MS = (1, 20)
 ROUNDS_MAX = 60
 
 
-class Figures(NamedTuple):
+class GossipCost(NamedTuple):
     """The cost of spreading one ring change. Bytes are the average sent per node."""
 
     nodes: int
@@ -47,7 +47,7 @@ class Figures(NamedTuple):
     frame_bytes_max: int  # the largest frame of all
 
 
-class _Nowhere:
+class _NullStore:
     """A store that keeps nothing."""
 
     def get(self, space: int, key: bytes) -> bytes | None:
@@ -127,18 +127,18 @@ class GossipCluster:
         self._rng = random.Random(f"{seed}/crowd")
         self._heap: list[tuple[int, int, str, tuple[str, list[m.Message]] | None]] = []
         self._ordinal = 0
-        self.talkers: dict[str, GossipNode] = {}
+        self.nodes: dict[str, GossipNode] = {}
         self._addresses: dict[str, str] = {}
         founders = [member(number) for number in range(nodes)]
         first = self._founded(founders)
         for founder in founders:
             self._add(founder, _twin(first, founder), [])
-        for talker in self.talkers.values():  # stagger their rounds
-            talker.gossip._due_ms = self._rng.randrange(self.config.gossip_ms)
-            self._attend(talker)
+        for node in self.nodes.values():  # stagger their rounds
+            node.gossip._due_ms = self._rng.randrange(self.config.gossip_ms)
+            self._attend(node)
 
     def _new_state(self, me: Member, founders: list[Member]) -> ClusterState:
-        context = NodeContext(self.config, me.name, cast(Store, _Nowhere()), self._rng)
+        context = NodeContext(self.config, me.name, cast(Store, _NullStore()), self._rng)
         return ClusterState(context, me, founders)
 
     def _founded(self, founders: list[Member]) -> ClusterState:
@@ -151,51 +151,51 @@ class GossipCluster:
         return cluster
 
     def _add(self, me: Member, cluster: ClusterState, seeds: list[str]) -> GossipNode:
-        talker = GossipNode(self.config, cluster, self._rng, seeds)
-        self.talkers[me.name] = talker
+        node = GossipNode(self.config, cluster, self._rng, seeds)
+        self.nodes[me.name] = node
         self._addresses[f"@{me.host}:{me.peer_port}"] = me.name
-        return talker
+        return node
 
     def join(self, me: Member, seed: Member) -> GossipNode:
         """Add a node that knows only the address of one seed."""
         cluster = self._new_state(me, [])
-        talker = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
-        self._attend(talker)
-        return talker
+        node = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
+        self._attend(node)
+        return node
 
     def commit(self, name: str, newcomer: str) -> None:
         """Write the items of a committed join: a wish, a task, and goals for some partitions."""
-        talker = self.talkers[name]
-        cluster = talker.cluster
+        node = self.nodes[name]
+        cluster = node.cluster
         cluster.change("w/" + newcomer, DesiredStatus(2, IN, 1, 0))
         cluster.change("t/2", Task(RUNNING, 1, (("join", newcomer),), ((newcomer, 0, 1),)))
         for partition in range(3):
             owners = (newcomer, *cluster.table.owners(partition)[1:])
             cluster.change(f"g/{partition}", Goal(2, tie_of(owners, ()), owners))
-        self._attend(talker)
+        self._attend(node)
 
     def move(self, partition: int, rng: random.Random, knowing: int) -> None:
         """Advance a partition's move by one phase, and notify some nodes."""
-        names = rng.sample(sorted(self.talkers), knowing)
-        held = max(self.talkers[name].cluster.table.ownerships[partition] for name in names)
+        names = rng.sample(sorted(self.nodes), knowing)
+        held = max(self.nodes[name].cluster.table.ownerships[partition] for name in names)
         if held.phase in (COPYING, SWITCHED):
             after = advanced(held)
         else:
-            outside = [name for name in sorted(self.talkers) if name not in held.current]
+            outside = [name for name in sorted(self.nodes) if name not in held.current]
             coming = (rng.choice(outside), *held.current[1:])
             after = proposal(held.round + 1, COPYING, held.current, coming)
         for name in names:
-            self.talkers[name].cluster.adopt(partition, after)
-            self._attend(self.talkers[name])
+            self.nodes[name].cluster.adopt(partition, after)
+            self._attend(self.nodes[name])
 
     def same(self) -> bool:
         """Whether all nodes have the same cluster state."""
-        hashes = [talker.cluster.hash for talker in self.talkers.values()]
+        hashes = [node.cluster.hash for node in self.nodes.values()]
         return hashes.count(hashes[0]) == len(hashes)
 
     def knows(self, key: str) -> bool:
         """Whether all nodes have an item."""
-        return all(talker.cluster.item(key) is not None for talker in self.talkers.values())
+        return all(node.cluster.item(key) is not None for node in self.nodes.values())
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -204,16 +204,16 @@ class GossipCluster:
         heap = self._heap
         while heap and heap[0][0] <= until_ms:
             self.now_ms, _, name, frame = heappop(heap)
-            talker = self.talkers[name]
+            node = self.nodes[name]
             if frame is not None:
                 sender, messages = frame
                 for message in messages:
-                    talker.hear(sender, message, self.now_ms)
-            elif talker.timer_ms != self.now_ms:
+                    node.hear(sender, message, self.now_ms)
+            elif node.timer_ms != self.now_ms:
                 continue
-            talker.gossip.run(self.now_ms)
-            self._send(talker)
-            self._attend(talker)
+            node.gossip.run(self.now_ms)
+            self._send(node)
+            self._attend(node)
         self.now_ms = until_ms
 
     def run_until_same(self) -> float:
@@ -224,86 +224,86 @@ class GossipCluster:
             self.run(round_ms // 4)
         return (self.now_ms - began_ms) / round_ms
 
-    def _attend(self, talker: GossipNode) -> None:
-        due_ms = max(talker.gossip.next_due_ms(), self.now_ms + 1)
-        if not self.now_ms < talker.timer_ms <= due_ms:
-            talker.timer_ms = due_ms
-            self._post(due_ms, talker.cluster.name, None)
+    def _attend(self, node: GossipNode) -> None:
+        due_ms = max(node.gossip.next_due_ms(), self.now_ms + 1)
+        if not self.now_ms < node.timer_ms <= due_ms:
+            node.timer_ms = due_ms
+            self._post(due_ms, node.cluster.name, None)
 
     def _post(self, at_ms: int, name: str, frame: tuple[str, list[m.Message]] | None) -> None:
         self._ordinal += 1
         heappush(self._heap, (at_ms, self._ordinal, name, frame))
 
-    def _send(self, talker: GossipNode) -> None:
+    def _send(self, node: GossipNode) -> None:
         batches: dict[str, list[m.Message]] = {}
-        for receiver, message in talker.outbox:
+        for receiver, message in node.outbox:
             batches.setdefault(receiver, []).append(message)
-        talker.outbox.clear()
+        node.outbox.clear()
         for receiver, batch in batches.items():
             frame = frames.encode_frame(
-                TAG, talker.cluster.name, 1 << frames.IDENT_BITS, self.now_ms, batch
+                TAG, node.cluster.name, 1 << frames.IDENT_BITS, self.now_ms, batch
             )
             self.frames += 1
             self.bytes_sent += len(frame)
             self.frame_bytes_max = max(self.frame_bytes_max, len(frame))
             name = self._addresses.get(receiver, receiver)
-            if name in self.talkers and self._rng.random() >= self.loss:
+            if name in self.nodes and self._rng.random() >= self.loss:
                 sender, _, _, messages = frames.decode_frame(frame, TAG, m.FROM_PEER)
                 delay_ms = self._rng.randint(*DELAY_MS)
                 self._post(self.now_ms + delay_ms, name, (sender, messages))
 
 
-def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5) -> Figures:
+def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5) -> GossipCost:
     """Measure gossip while idle, while a new node learns the state, and after its join commits."""
-    crowd = GossipCluster(nodes, seed, loss)
-    round_ms = crowd.config.gossip_ms
-    crowd.run(idle_rounds * round_ms)
+    cluster = GossipCluster(nodes, seed, loss)
+    round_ms = cluster.config.gossip_ms
+    cluster.run(idle_rounds * round_ms)
     per_node_s = nodes * idle_rounds * round_ms / 1000
-    idle_bytes, idle_frames = crowd.bytes_sent / per_node_s, crowd.frames / per_node_s
+    idle_bytes, idle_frames = cluster.bytes_sent / per_node_s, cluster.frames / per_node_s
     newcomer = member(nodes)
-    crowd.join(newcomer, member(0))
-    crowd.run_until_same()
-    crowd.bytes_sent = crowd.frames = 0
-    crowd.commit("n1", newcomer.name)
-    rounds = crowd.run_until_same()
-    spent, took_s = crowd.bytes_sent / (nodes + 1), rounds * round_ms / 1000
-    return Figures(
+    cluster.join(newcomer, member(0))
+    cluster.run_until_same()
+    cluster.bytes_sent = cluster.frames = 0
+    cluster.commit("n1", newcomer.name)
+    rounds = cluster.run_until_same()
+    spent, took_s = cluster.bytes_sent / (nodes + 1), rounds * round_ms / 1000
+    return GossipCost(
         nodes,
         rounds,
         idle_bytes,
         spent / took_s,
         spent,
         idle_frames,
-        crowd.frames / (nodes + 1) / took_s,
-        crowd.frame_bytes_max,
+        cluster.frames / (nodes + 1) / took_s,
+        cluster.frame_bytes_max,
     )
 
 
-def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> Figures:
+def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> GossipCost:
     """Measure gossip when many registers change within a second, as during rebalancing.
 
     `knowing` nodes learn of each change immediately, from the nodes that move the partition.
     `rounds` counts from the last change. Bytes cover that second and the time after it.
     """
-    crowd = GossipCluster(nodes, seed, partitions=512)
+    cluster = GossipCluster(nodes, seed, partitions=512)
     rng = random.Random(f"{seed}/burst")
-    round_ms = crowd.config.gossip_ms
-    crowd.run(3 * round_ms)
-    idle_s = nodes * crowd.now_ms / 1000
-    idle_bytes, idle_frames = crowd.bytes_sent / idle_s, crowd.frames / idle_s
-    crowd.bytes_sent = crowd.frames = 0
+    round_ms = cluster.config.gossip_ms
+    cluster.run(3 * round_ms)
+    idle_s = nodes * cluster.now_ms / 1000
+    idle_bytes, idle_frames = cluster.bytes_sent / idle_s, cluster.frames / idle_s
+    cluster.bytes_sent = cluster.frames = 0
     for number in range(changes):
-        crowd.move(rng.randrange(512), rng, knowing)
-        crowd.run((number + 1) * 1000 // changes - number * 1000 // changes)
-    second, frames = crowd.bytes_sent / nodes, crowd.frames / nodes
-    rounds = crowd.run_until_same()
-    return Figures(
+        cluster.move(rng.randrange(512), rng, knowing)
+        cluster.run((number + 1) * 1000 // changes - number * 1000 // changes)
+    second, frames = cluster.bytes_sent / nodes, cluster.frames / nodes
+    rounds = cluster.run_until_same()
+    return GossipCost(
         nodes,
         rounds,
         idle_bytes,
         second,
-        crowd.bytes_sent / nodes,
+        cluster.bytes_sent / nodes,
         idle_frames,
         frames,
-        crowd.frame_bytes_max,
+        cluster.frame_bytes_max,
     )

@@ -28,14 +28,14 @@ from dynamo.sim.hardware.network import Delivery, Frame, Network, Weather
 
 CONFIG = Config(partitions=8)
 TICK_MS = 20
-PATIENCE_MS = 90_000
+SETTLE_LIMIT_MS = 90_000
 ADDRESSES = tuple(f"10.0.0.{number}" for number in range(1, 10))
 CLIENT_PORT, PEER_PORT = 7001, 7101
 CLIENT = b"client"
 CALM = Weather()
 
 
-class Scheduler:
+class PodScheduler:
     """Runs nodes whose seed name resolves to the addresses of all running nodes."""
 
     def __init__(self, seed: int, founders: Iterable[str], weather: Weather = CALM) -> None:
@@ -167,7 +167,7 @@ def run(seed: int) -> list[str]:
     pods = [f"dynamo-{number}" for number in range(count + rng.randrange(4))]
     loss = rng.choice((0.0, 0.0, 0.05))
     weather = Weather(jitter_ms=60, loss=loss, double=loss, straggle=loss, straggle_ms=8_000)
-    world = Scheduler(seed, pods[:count], weather)
+    world = PodScheduler(seed, pods[:count], weather)
     spared = rng.choice(world.founders)
     for pod in rng.sample(pods, len(pods)):
         world.start(pod)
@@ -181,7 +181,7 @@ def run(seed: int) -> list[str]:
     world.heal()
     world.network.weather = CALM
     violations = []
-    settled = world.run(PATIENCE_MS, world.is_settled)
+    settled = world.run(SETTLE_LIMIT_MS, world.is_settled)
     for one, other in combinations(world.rings, 2):
         if not same_ring(one, other):
             first, second = world.rings[one], world.rings[other]
@@ -191,11 +191,11 @@ def run(seed: int) -> list[str]:
     return violations
 
 
-def _has_more_rings(world: Scheduler, count: int) -> bool:
+def _has_more_rings(world: PodScheduler, count: int) -> bool:
     return len(world.rings) > count
 
 
-def _inject(world: Scheduler, rng: random.Random, pods: list[str], spared: str) -> None:
+def _inject(world: PodScheduler, rng: random.Random, pods: list[str], spared: str) -> None:
     if rng.random() < 0.15:  # all the other nodes start empty, without the last disk
         others = [pod for pod in pods if pod != spared]
         world.heal()

@@ -644,7 +644,7 @@ def test_garbage_never_crashes_a_node_and_is_never_forwarded(standing, sent):
 def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
     """G3: the frame checksum does not catch memory corruption that precedes it."""
     some = gossiping.GossipCluster(3, 1, 0, partitions=8)
-    one, two, *_ = some.talkers.values()
+    one, two, *_ = some.nodes.values()
     one.cluster.change("w/n1", DesiredStatus(2, it.LEAVING, 1, 0))
     one.cluster.adopt(3, ring.proposal(1, ring.COPYING, one.cluster.table.owners(3), ("n0", "n1")))
     one.gossip.run(0)
@@ -685,7 +685,7 @@ def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
 # --- large clusters -------------------------------------------------------------------------------
 
 
-def measured(nodes: int) -> gossiping.Figures:
+def measured(nodes: int) -> gossiping.GossipCost:
     measurement = gossiping.measure(nodes)
     assert measurement.rounds <= 12
     assert 60 <= measurement.idle_bytes_per_s <= 200, (
@@ -708,7 +708,7 @@ def test_rounds_converge_without_pushed_updates():
     crowd = gossiping.GossipCluster(100, 3)
     crowd.run(2000)
     crowd.commit("n7", "n8x")
-    crowd.talkers["n7"].cluster.changed_keys.clear()
+    crowd.nodes["n7"].cluster.changed_keys.clear()
     assert crowd.run_until_same() <= 12
 
 
