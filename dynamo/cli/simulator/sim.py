@@ -20,9 +20,9 @@ from dynamo.cli.simulator.simshared import (
     PLANT,
     PROFILE,
     BugName,
-    Live,
-    commit,
+    ProgressLine,
     cores,
+    revision,
 )
 from dynamo.client.formatting import duration_text, join_words, plural
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 COUNT = 200
 TWICE_EVERY = 20
 FAILURES_MAX = 5
-DRAWN_BELOW = 1 << 31
+SEED_LIMIT = 1 << 31
 
 
 @group(
@@ -55,7 +55,7 @@ def sim() -> None:
     """
 
 
-class Seeds(show.ParamType):
+class SeedRange(show.ParamType):
     """An inclusive range of seeds, A..B, or a single seed."""
 
     name = "A..B"
@@ -87,7 +87,9 @@ class Seeds(show.ParamType):
     dynamo sim run --plant hint-erased-on-send      inject a known bug
     """,
 )
-@click.option("--seeds", type=Seeds(), metavar="A..B", help="Run this inclusive range of seeds.")
+@click.option(
+    "--seeds", type=SeedRange(), metavar="A..B", help="Run this inclusive range of seeds."
+)
 @click.option(
     "--count",
     type=click.IntRange(1),
@@ -139,19 +141,19 @@ def run(
     profile = BUGS[plant].profile_for(profile) if plant else profile
     # Only the default profile, with no injected bug, is expected to reach the rare states.
     totals = CampaignTotals(RARE_STATES, require_states=profile == "default" and not plant)
-    shell.notify(f"seeds from {chosen.start}, profile {profile}, {commit()}")
+    shell.notify(f"seeds from {chosen.start}, profile {profile}, {revision()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
-    next_job = _more(chosen, profile, plant, totals, until_s, failures)
-    total = len(chosen) if len(chosen) < DRAWN_BELOW else None
+    next_job = _job_source(chosen, profile, plant, totals, until_s, failures)
+    total = len(chosen) if len(chosen) < SEED_LIMIT else None
     try:
         _campaign(shell, totals, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
     about = {
-        "commit": commit(),
+        "commit": revision(),
         "profile": profile,
         "plant": plant,
         "start": chosen.start,
@@ -169,13 +171,13 @@ def run(
 def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> range:
     if seeds is not None:
         return seeds
-    start = SystemRandom().randrange(DRAWN_BELOW)
+    start = SystemRandom().randrange(SEED_LIMIT)
     if count is None:
-        count = DRAWN_BELOW if minutes else COUNT  # --minutes ends the run instead
+        count = SEED_LIMIT if minutes else COUNT  # --minutes ends the run instead
     return range(start, start + count)
 
 
-def _more(
+def _job_source(
     seeds: range,
     profile: str,
     bug: str,
@@ -212,26 +214,28 @@ def _campaign(
     from dynamo.sim.campaigns.farm import WorkerPool
 
     with (
-        Live(shell, lambda: _line(totals, total, live.passed_s)) as live,
+        ProgressLine(
+            shell, lambda: _progress_text(totals, total, progress_line.elapsed_s)
+        ) as progress_line,
         WorkerPool(jobs, limit_s=limit, hash_seed=start) as pool,
     ):
         for outcome in pool.run(next_job):
             if outcome is not None:
                 totals.add(outcome)
                 if outcome.failure and not shell.json:
-                    live.interrupt(_failure(outcome))
-            live.tick()
+                    progress_line.interrupt(_failure(outcome))
+            progress_line.tick()
 
 
-def _line(totals: CampaignTotals, total: int | None, passed_s: float) -> str:
+def _progress_text(totals: CampaignTotals, total: int | None, elapsed_s: float) -> str:
     of = f" of {total:,}" if total else ""
-    rate = totals.seeds / passed_s if passed_s else 0.0
+    rate = totals.seeds / elapsed_s if elapsed_s else 0.0
     left = ""
     if total and rate:
         left = f" · {duration_text((total - totals.seeds) / rate)} left"
     return (
         f"{totals.seeds:,}{of} seeds · {rate:,.1f}/s · {totals.hours:,.1f} h simulated, "
-        f"{totals.simulated_ms / 1000 / (passed_s or 1):,.0f} x real time · "
+        f"{totals.simulated_ms / 1000 / (elapsed_s or 1):,.0f} x real time · "
         f"{len(totals.failed)} failed{left}"
     )
 
@@ -240,7 +244,7 @@ def _failure(outcome: Outcome) -> str:
     flags = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
     flags += f" --plant {outcome.bug}" if outcome.bug else ""
     return (
-        f"FAILED seed {outcome.seed} at {commit()}: {outcome.reason}\n{outcome.story}\n"
+        f"FAILED seed {outcome.seed} at {revision()}: {outcome.reason}\n{outcome.story}\n"
         f"full timeline: dynamo sim replay {outcome.seed}{flags}\n"
         f"minimize it:   dynamo sim shrink {outcome.seed}{flags}\n"
     )
@@ -309,19 +313,21 @@ def zoo(
     search = BugSearch(names, seeds_max, profile)
     try:
         with (
-            Live(shell, lambda: search.progress_line(live.passed_s)) as live,
+            ProgressLine(
+                shell, lambda: search.progress_line(progress_line.elapsed_s)
+            ) as progress_line,
             WorkerPool(jobs or cores(), limit_s=limit) as pool,
         ):
             for outcome in pool.run(search.next_job):
                 if outcome is not None:
                     search.add(outcome)
-                live.tick()
+                progress_line.tick()
     except KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
             shell.notify("Interrupted; the table shows the bugs caught so far.")
         search.interrupted = True
     if shell.json:
-        shell.emit({**search.plain(), "commit": commit(), "profile": profile})
+        shell.emit({**search.plain(), "commit": revision(), "profile": profile})
     else:
         _zoo_table(shell, search)
     return exits.INTERRUPTED if search.interrupted else exits.OK if search.clean else exits.FAILED

@@ -12,7 +12,14 @@ import click
 from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
+from dynamo.cli.simulator.simshared import (
+    LIMIT,
+    PLANT,
+    PROFILE,
+    ProfileName,
+    ProgressLine,
+    revision,
+)
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import groups
 from dynamo.textfile import EncodingError, read_text
@@ -23,10 +30,10 @@ if TYPE_CHECKING:
     from dynamo.sim.runs.simulation import Draw, Report
 
 SEEDS = Path("tests", "seeds")
-EVERYTHING = 1_000_000  # timeline lines; effectively no limit
+ALL_LINES = 1_000_000  # timeline lines; effectively no limit
 
 
-class What(show.ParamType):
+class SeedOrFile(show.ParamType):
     """A seed, or a regression file."""
 
     name = "SEED"
@@ -43,10 +50,10 @@ class What(show.ParamType):
         return Path(value)
 
 
-WHAT = click.argument("what", type=What(), metavar="SEED|FILE")
+SEED_OR_FILE = click.argument("what", type=SeedOrFile(), metavar="SEED|FILE")
 
 
-def asked(what: int | Path, profile: str, bug_name: str) -> Job:
+def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
     """Return the job for a seed or a regression file."""
     from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.jobs import Job
@@ -78,7 +85,7 @@ def asked(what: int | Path, profile: str, bug_name: str) -> Job:
     dynamo sim replay tests/seeds/I1-4711.json
     """,
 )
-@WHAT
+@SEED_OR_FILE
 @click.option(
     "--key",
     metavar="KEY",
@@ -87,7 +94,7 @@ def asked(what: int | Path, profile: str, bug_name: str) -> Job:
 @click.option(
     "--last",
     type=click.IntRange(1),
-    default=EVERYTHING,
+    default=ALL_LINES,
     metavar="N",
     help="Show only this many final lines of the timeline. Default: all.",
 )
@@ -106,14 +113,14 @@ def replay(
     from dynamo.sim.runs.simulation import run
     from dynamo.sim.runs.story import tell
 
-    job = asked(what, profile, plant)
+    job = job_for(what, profile, plant)
     assert job.draw is not None
     with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
         report = run(job.draw, logging=True)
     chosen = _key(report, key)
     story = tell(report.world, chosen, last).splitlines() if report.violations or key else []
     if shell.json:
-        shell.emit(_replayed(report, job, chosen, story))
+        shell.emit(_replay_json(report, job, chosen, story))
     else:
         _show_replay(shell, report, job, chosen, story)
     return exits.FAILED if report.violations else exits.OK
@@ -124,7 +131,7 @@ def _key(report: Report, asked_for: str | None) -> bytes:
     if asked_for is None:
         return next((violation.key for violation in report.violations if violation.key), b"")
     keys = report.world.oracle.keys()
-    known = {named(key): key for key in keys}
+    known = {key_label(key): key for key in keys}
     if asked_for not in known:
         raise click.UsageError(
             f"no client wrote {asked_for!r}; they wrote {', '.join(list(known)[:20])}"
@@ -132,28 +139,28 @@ def _key(report: Report, asked_for: str | None) -> bytes:
     return known[asked_for]
 
 
-def named(key: bytes) -> str:
+def key_label(key: bytes) -> str:
     """Format a full key for display, without its bucket."""
     return groups.label(key)
 
 
-def _replayed(report: Report, job: Job, key: bytes, story: list[str]) -> dict[str, Any]:
+def _replay_json(report: Report, job: Job, key: bytes, story: list[str]) -> dict[str, Any]:
     from dynamo.sim.runs.regress import plain
 
     return {
         "seed": report.draw.seed,
-        "commit": commit(),
+        "commit": revision(),
         "plant": job.bug,
         "digest": report.digest,
         "violations": [
-            {"number": number, "key": named(key), "text": text}
+            {"number": number, "key": key_label(key), "text": text}
             for number, key, text in report.violations
         ],
         "ops": report.ops,
         "events": report.events,
         "simulated_ms": report.simulated_ms,
         "draw": plain(report.draw),
-        "key": named(key),
+        "key": key_label(key),
         "story": story,
     }
 
@@ -168,12 +175,12 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
         f"digest {report.digest}"
     )
     if story:
-        shell.print(f"\nWhat happened to {named(key) or 'the ring'} (ms, source, event):")
+        shell.print(f"\nWhat happened to {key_label(key) or 'the ring'} (ms, source, event):")
         for line in story:
             shell.print(line)
     shell.print()
     for number, about, text in report.violations[:12]:
-        shell.print(f"{number} {named(about)}: {text}" if about else f"{number}: {text}")
+        shell.print(f"{number} {key_label(about)}: {text}" if about else f"{number}: {text}")
     if len(report.violations) > 12:
         shell.print(f"... and {len(report.violations) - 12:,} more")
     if not report.violations:
@@ -190,7 +197,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
     dynamo sim shrink 4711 --out small.json --sentence "A put was lost when its owner died twice."
     """,
 )
-@WHAT
+@SEED_OR_FILE
 @click.option(
     "--number",
     metavar="I1",
@@ -238,15 +245,15 @@ def shrink(
     from dynamo.sim.campaigns.farm import WorkerPool
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
 
-    job = asked(what, profile, plant)
+    job = job_for(what, profile, plant)
     with WorkerPool(1, limit_s=limit) as pool:
         first = pool.one(_twice(job, True))
         if first.failure not in (BROKEN, DIFFERS):
-            return _nothing(shell, job, first)
+            return _cannot_shrink(shell, job, first)
         number = number or first.numbers[0]
         if number not in first.numbers:
             raise click.UsageError(f"seed {job.seed} violates only {join_words(first.numbers)}")
-        shrinker, complete = _shrunk(shell, pool, job, number, first, within)
+        shrinker, complete = _run_shrinker(shell, pool, job, number, first, within)
         last = pool.one(_as_job(job, shrinker.best, number, story=True))
     regression = _regression(shrinker, job, number, last, sentence)
     path = out or (SEEDS if SEEDS.is_dir() else Path()) / f"{number}-{job.seed}.json"
@@ -261,7 +268,7 @@ def shrink(
         "share": round(shrinker.share, 4),
         "tried": shrinker.tried,
         "complete": complete,
-        "commit": commit(),
+        "commit": revision(),
     }
     if shell.json:
         shell.emit({**summary, "draw": regress.plain(shrinker.best), "story": last.story})
@@ -281,7 +288,7 @@ def _as_job(job: Job, drawn: Draw, number: str, story: bool = False) -> Job:
     return _twice(job, number == "I16", seed=drawn.seed, draw=drawn, story=story)
 
 
-def _nothing(shell: Shell, job: Job, first: Outcome) -> int:
+def _cannot_shrink(shell: Shell, job: Job, first: Outcome) -> int:
     if not first.failure:
         why = f"seed {job.seed} violates no invariant: there is nothing to shrink"
     else:
@@ -293,7 +300,7 @@ def _nothing(shell: Shell, job: Job, first: Outcome) -> int:
     return exits.FAILED
 
 
-def _shrunk(
+def _run_shrinker(
     shell: Shell, pool: Any, job: Job, number: str, first: Outcome, within_s: float
 ) -> tuple[Shrinker, bool]:
     """Shrink until done, out of time or interrupted. Also return whether it was done."""
@@ -302,19 +309,21 @@ def _shrunk(
     assert job.draw is not None
     shrinker = Shrinker(job.draw, number, _trial(first))
     steps = shrinker.steps()
-    with Live(shell, lambda: _progress(shrinker, within_s - live.passed_s)) as live:
+    with ProgressLine(
+        shell, lambda: _progress(shrinker, within_s - progress_line.elapsed_s)
+    ) as progress_line:
         try:
             candidate = next(steps)
             # A candidate that runs much longer than the original is not simpler.
             pool.limit_s = min(pool.limit_s, 5.0 + 3 * first.cpu_s)
-            while live.passed_s < within_s:
-                outcome = pool.one(_as_job(job, candidate, number), live.tick)
+            while progress_line.elapsed_s < within_s:
+                outcome = pool.one(_as_job(job, candidate, number), progress_line.tick)
                 candidate = steps.send(_trial(outcome))
         except StopIteration:
             return shrinker, True
         except KeyboardInterrupt:
             pool.close()
-            live.interrupt("Interrupted: this is the smallest scenario found so far.")
+            progress_line.interrupt("Interrupted: this is the smallest scenario found so far.")
     return shrinker, False
 
 
@@ -344,7 +353,7 @@ def _regression(
     return Regression(
         violated=number,
         sentence=sentence or violation_text,
-        found=f"seed {job.seed} of profile {job.profile} at {commit()}, "
+        found=f"seed {job.seed} of profile {job.profile} at {revision()}, "
         f"{shrinker.first.events:,} events shrunk to {shrinker.trial.events:,}",
         date=date.today().isoformat(),
         draw=shrinker.best,
@@ -393,7 +402,7 @@ def _shrunk_text(summary: dict[str, Any]) -> str:
 )
 @click.option(
     "--profile",
-    type=Profile(),
+    type=ProfileName(),
     default=None,
     metavar="NAME",
     help="Scenario profile. Default: short, membership and deletes in turn.",
@@ -406,11 +415,11 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
 
     done = 0
     lines = core_lines()
-    with Live(shell, lambda: f"{done} of {count} seeds") as live, lines:
+    with ProgressLine(shell, lambda: f"{done} of {count} seeds") as progress_line, lines:
         for seed in range(count):
             run(PROFILES[profile](seed) if profile else in_turn(seed), tracing=False)
             done += 1
-            live.tick()
+            progress_line.tick()
     missed = {Path(file).name: ranges(at) for file, at in lines.missed().items()}
     counts = {Path(file).name: pair for file, pair in lines.counts().items() if pair[1]}
     hit, there = (sum(pair[i] for pair in counts.values()) for i in (0, 1))
@@ -428,7 +437,7 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
                 "run": hit,
                 "lines": there,
                 "files": files,
-                "commit": commit(),
+                "commit": revision(),
             }
         )
     else:

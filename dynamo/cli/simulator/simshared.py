@@ -22,7 +22,7 @@ REDRAW_S = 0.2
 LINE_EVERY_S = 10.0
 
 
-class Profile(show.ParamType):
+class ProfileName(show.ParamType):
     """A profile name. The profiles are imported on first use."""
 
     name = "profile"
@@ -65,7 +65,7 @@ JOBS = click.option(
 )
 PROFILE = click.option(
     "--profile",
-    type=Profile(),
+    type=ProfileName(),
     default="default",
     metavar="NAME",
     show_default=True,
@@ -93,7 +93,7 @@ def cores() -> int:
 
 
 @cache
-def commit() -> str:
+def revision() -> str:
     """Describe the running code: the checkout's `git describe`, or the installed version."""
     root = Path(__file__).resolve().parent.parent.parent.parent
     if (root / ".git").exists():
@@ -112,19 +112,19 @@ def commit() -> str:
     return f"version {dynamo.__version__}"
 
 
-class Live:
+class ProgressLine:
     """A progress line on stderr: redrawn on a terminal, and printed periodically to a pipe."""
 
     def __init__(self, shell: Shell, line: Callable[[], str]) -> None:
         self._silent = shell.json
         self._shell = shell
         self._line = line
-        self._lively = show.is_interactive(sys.stderr)
+        self._interactive = show.is_interactive(sys.stderr)
         self._began_s = self._drawn_s = time.monotonic()
-        self._there = False
+        self._visible = False
 
     @property
-    def passed_s(self) -> float:
+    def elapsed_s(self) -> float:
         return time.monotonic() - self._began_s
 
     def __enter__(self) -> Self:
@@ -136,30 +136,32 @@ class Live:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._wipe()
+        self._clear()
 
     def tick(self) -> None:
         """Show the progress if an update is due."""
         now_s = time.monotonic()
-        if self._silent or now_s - self._drawn_s < (REDRAW_S if self._lively else LINE_EVERY_S):
+        if self._silent or now_s - self._drawn_s < (
+            REDRAW_S if self._interactive else LINE_EVERY_S
+        ):
             return
         self._drawn_s = now_s
-        if self._lively:
+        if self._interactive:
             columns = shutil.get_terminal_size().columns - 1
             sys.stderr.write(f"\r{self._line()[:columns]}\x1b[K")
-            self._there = True
+            self._visible = True
         else:
             sys.stderr.write(self._line() + "\n")
         sys.stderr.flush()
 
     def interrupt(self, text: str) -> None:
         """Print a permanent message above the progress line."""
-        self._wipe()
+        self._clear()
         self._shell.print(text)
         sys.stdout.flush()
 
-    def _wipe(self) -> None:
-        if self._there:
+    def _clear(self) -> None:
+        if self._visible:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
-            self._there = False
+            self._visible = False

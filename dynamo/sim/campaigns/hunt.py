@@ -131,11 +131,11 @@ class BugSearch:
     def clean(self) -> bool:
         return len(self.caught) == len(self.progress) and not self.idle
 
-    def progress_line(self, passed_s: float) -> str:
+    def progress_line(self, elapsed_s: float) -> str:
         """Return the progress line."""
         ended = sum(progress.ended for progress in self.progress.values())
         busy = [name for name, progress in self.progress.items() if progress.running > 0]
-        rate = ended / passed_s if passed_s else 0.0
+        rate = ended / elapsed_s if elapsed_s else 0.0
         return (
             f"{len(self.caught)} of {len(self.progress)} bugs caught · {ended:,} seeds, "
             f"{rate:.1f}/s · hunting {', '.join(busy[:2]) or 'none'}"
