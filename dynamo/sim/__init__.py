@@ -17,7 +17,7 @@
     assert not report.violations, report.story()
 
 Start with `checkers.oracle`, which lists the invariants. In the code, a `Draw` is a generated
-scenario, and `Weather` is the network conditions.
+scenario, its `weather` is the network conditions, and its `habits` are the client profiles.
 """
 
 from __future__ import annotations

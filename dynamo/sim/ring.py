@@ -36,7 +36,7 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import NEVER_MS
-from dynamo.sim.hardware.network import Network, Weather, across
+from dynamo.sim.hardware.network import Network, NetworkConditions, across
 
 NODES_MAX = 20
 SETTLE_MS = 300  # time for all nodes to hear from each other after starting
@@ -62,10 +62,10 @@ class Plan(NamedTuple):
     kinds: tuple[str, ...]
     every_ms: int
     longest_ms: int
-    weather: Weather
+    weather: NetworkConditions
 
 
-CALM = Weather(delay_ms=1, jitter_ms=3)
+CALM = NetworkConditions(delay_ms=1, jitter_ms=3)
 # A test's calls take milliseconds, so they would never meet faults that are seconds apart.
 PLANS = {
     "none": Plan((), 0, 0, CALM),
@@ -73,7 +73,7 @@ PLANS = {
         ("kill", "pause", "split", "slow"),
         200,
         600,
-        Weather(delay_ms=1, jitter_ms=5, straggle=0.01, straggle_ms=100),
+        NetworkConditions(delay_ms=1, jitter_ms=5, straggle=0.01, straggle_ms=100),
     ),
     "storm": Plan(
         (
@@ -93,7 +93,9 @@ PLANS = {
         ),
         120,
         1_000,
-        Weather(delay_ms=1, jitter_ms=10, loss=0.02, double=0.02, straggle=0.02, straggle_ms=200),
+        NetworkConditions(
+            delay_ms=1, jitter_ms=10, loss=0.02, double=0.02, straggle=0.02, straggle_ms=200
+        ),
     ),
 }
 

@@ -8,7 +8,7 @@ import dynamo
 import dynamo.sim
 from dynamo.client.calls.guarantees import ABSENT_ACTORS_MAX
 from dynamo.core.rows import retired_actors
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 from tests.support.gateway import until
 
 SETTINGS = {"partitions": 4, "timeout_ms_max": 500, "background_timeout_ms": 300}
@@ -57,7 +57,7 @@ def test_a_session_gets_past_a_purged_key_on_a_slow_link():
         mine = ring.client().with_session(dynamo.Session())
         mine.put("k", 1, ttl=0.1, w="all")
         ring.wait(lambda: not any(host.node.replica.keys for host in ring.world.hosts.values()))
-        ring.world.network.weather = Weather(delay_ms=80, jitter_ms=3)
+        ring.world.network.weather = NetworkConditions(delay_ms=80, jitter_ms=3)
         ring.advance(10)
         assert mine.get("k") is None
 

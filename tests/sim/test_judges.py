@@ -24,7 +24,7 @@ from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Host, PowerCut
-from dynamo.sim.hardware.network import Network, Weather, across
+from dynamo.sim.hardware.network import Network, NetworkConditions, across
 from dynamo.sim.runs import verdict
 from tests.support.sim_config import CONFIG
 
@@ -46,7 +46,7 @@ class Bench:
     """A healthy ring of four with three replicas of the key, puts a1, a2 and b1, and a delete d."""
 
     def __init__(self) -> None:
-        network = Network(random.Random(1), Weather())
+        network = Network(random.Random(1), NetworkConditions())
         self.world = World(5, ["n1", "n2", "n3", "n4"], CONFIG, network, Oracle())
         for name in self.world.hosts:
             self.world.start(name)
@@ -434,9 +434,9 @@ def test_failure_is_allowed_with_too_few_attempts_to_skip_down_nodes(bench: Benc
 def test_message_loss_and_one_way_partitions_allow_any_failure(bench: Bench) -> None:
     asker = Asker(bench)
     network = bench.world.network
-    network.weather = Weather(loss=0.1)
+    network.weather = NetworkConditions(loss=0.1)
     assert asker.fails() == []
-    network.weather = Weather()
+    network.weather = NetworkConditions()
     assert asker.fails() == ["I13"]
     network.cut([(bench.other, bench.owners[0])], False)
     assert asker.later().fails() == []

@@ -44,7 +44,7 @@ from dynamo.sim.clients.workload import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING
-from dynamo.sim.hardware.network import Network, Weather, across, one_way
+from dynamo.sim.hardware.network import Network, NetworkConditions, across, one_way
 from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import PROFILES, in_turn
 from dynamo.sim.runs.profiles import short as draw
@@ -160,7 +160,7 @@ def test_every_operation_succeeds_without_faults(number: int) -> None:
         replace(
             drawn,
             kinds=(),
-            weather=Weather(),
+            weather=NetworkConditions(),
             forced=(),
             broken=(),
             habits=habits,
@@ -209,7 +209,9 @@ FRAME = ("a", 1, 0, [])
 
 
 def still(**weather: Any) -> Network:
-    return Network(random.Random(1), Weather(**{"delay_ms": 5, "jitter_ms": 0, **weather}))
+    return Network(
+        random.Random(1), NetworkConditions(**{"delay_ms": 5, "jitter_ms": 0, **weather})
+    )
 
 
 def test_healthy_link_delivers_once_after_its_delay() -> None:
@@ -264,7 +266,7 @@ class Ring:
     """A healthy simulated ring of three nodes and one client, after startup."""
 
     def __init__(self, **how: Any) -> None:
-        network = Network(random.Random(1), Weather())
+        network = Network(random.Random(1), NetworkConditions())
         self.world = World(5, ["n1", "n2", "n3"], CONFIG, network, Oracle(), **how)
         self.client = Caller("c0", self.world, random.Random(2))
         for name in self.world.hosts:

@@ -33,7 +33,7 @@ from dynamo.sim.failures.faults import KINDS, LOSSES, Fault, links_of, schedule
 from dynamo.sim.failures.limits import Limits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
-from dynamo.sim.hardware.network import Frame, Network, Weather
+from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
@@ -51,10 +51,14 @@ class Ring:
     """A healthy simulated ring and one client, after startup."""
 
     def __init__(
-        self, nodes: int = 3, weather: Weather | None = None, config: Config = CONFIG, **how: Any
+        self,
+        nodes: int = 3,
+        weather: NetworkConditions | None = None,
+        config: Config = CONFIG,
+        **how: Any,
     ) -> None:
         names = [f"n{i + 1}" for i in range(nodes)]
-        network = Network(random.Random(1), weather or Weather())
+        network = Network(random.Random(1), weather or NetworkConditions())
         self.world = World(5, names, config, network, Oracle(), **how)
         self.world.judges = []  # this client does not report its writes to the oracle
         self.client = Caller("c0", self.world, random.Random(2))
@@ -117,7 +121,7 @@ def of_one_kind(kind: str, seed: int) -> Report:
             config=replace(drawn.config, n=3, r=0, w=0),
             durability=durability,
             interval_ms=200,
-            weather=Weather(),
+            weather=NetworkConditions(),
             forced=(),
             broken=(),
             drift=(),
@@ -226,7 +230,7 @@ def test_swizzle_isolates_hosts_in_one_order_and_restores_them_in_another() -> N
 
 @pytest.mark.parametrize("shape", ["fixed", "even", "tail"])
 def test_delays_follow_the_configured_distribution(shape: str) -> None:
-    network = Network(random.Random(1), Weather(delay_ms=2, jitter_ms=10, shape=shape))
+    network = Network(random.Random(1), NetworkConditions(delay_ms=2, jitter_ms=10, shape=shape))
     delays = sorted(network.send(0, "a", "b", ("a", 0, 0, []))[0][0] for _ in range(2_000))
     assert delays[0] >= 2
     if shape == "fixed":
@@ -239,7 +243,7 @@ def test_delays_follow_the_configured_distribution(shape: str) -> None:
 
 
 def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
-    cluster = Ring(encode=True, weather=Weather(corrupt=0.2))
+    cluster = Ring(encode=True, weather=NetworkConditions(corrupt=0.2))
     for _ in range(10):
         cluster.put()
     assert cluster.world.network.counts["corrupted"] > 20
@@ -251,7 +255,7 @@ def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
 
 
 def test_unencoded_frames_are_not_corrupted() -> None:
-    network = Network(random.Random(1), Weather(corrupt=1.0))
+    network = Network(random.Random(1), NetworkConditions(corrupt=1.0))
     frame = Frame("a", 0, 0, [])
     assert network.send(0, "a", "b", frame)[0][3] == frame
 
@@ -668,7 +672,7 @@ def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
         broken=broken,
         core_ms=500,
         kinds=(),
-        weather=Weather(),
+        weather=NetworkConditions(),
         load_ms=2_000,
         config=CONFIG,
         forced=(),

@@ -27,7 +27,7 @@ from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.campaigns.lines import LineCoverage, ranges
 from dynamo.sim.campaigns.tally import RARE_STATES_FROM, CampaignTotals
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import regress
 from dynamo.sim.runs.profiles import Draw, short
 from dynamo.sim.runs.regress import NotARegression, Regression
@@ -164,7 +164,7 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
     assert [fault.kind for fault in best.faults or ()] == [guilty.kind]
     assert 700 <= best.load_ms < 800
     assert best.nodes == max(2, int(guilty.host[1:]) if guilty.host else 2)
-    assert best.weather == Weather(jitter_ms=0)
+    assert best.weather == NetworkConditions(jitter_ms=0)
     assert best.habits[2] is not None
     assert best.habits[2].acts == 1
     assert not best.encode

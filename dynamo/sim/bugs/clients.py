@@ -18,7 +18,7 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, LOSSY, RACES, scenario_with
 from dynamo.sim.clients import acts
 from dynamo.sim.clients.workload import Client
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry()
 
@@ -159,7 +159,7 @@ def expired_shown(patcher: Patcher) -> None:
     "I14",
     "N0",
     "D1",
-    trigger=scenario_with(encode=True, weather=Weather(corrupt=0.05)),
+    trigger=scenario_with(encode=True, weather=NetworkConditions(corrupt=0.05)),
 )
 def frames_not_checked(patcher: Patcher) -> None:
     """Frame checksums are not verified."""

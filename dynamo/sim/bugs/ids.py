@@ -10,7 +10,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, FORWARDS, crashing
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry()
 
@@ -47,7 +47,7 @@ def put_ids_not_remembered(patcher: Patcher) -> None:
     "I4",
     "I3",
     trigger=crashing(
-        weather=Weather(jitter_ms=8),
+        weather=NetworkConditions(jitter_ms=8),
         weights={"modify": 4, "auto": 1, "read": 1},
         keys=1,
         load_ms=3_000,

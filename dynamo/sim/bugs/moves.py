@@ -28,7 +28,7 @@ from dynamo.sim.bugs.needs import (
     UNDER_REPLICATED,
     moving,
 )
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry("membership")
 
@@ -56,7 +56,7 @@ def no_fence(patcher: Patcher) -> None:
     "I1",
     "I12",
     "I4",
-    trigger=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
+    trigger=moving(r=1, w=3, weather=NetworkConditions(delay_ms=3, jitter_ms=15)),
     rare=True,
 )
 def no_joint_quorum(patcher: Patcher) -> None:

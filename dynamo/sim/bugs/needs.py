@@ -22,7 +22,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.clients.client_profiles import ClientProfile, Levels, strict
 from dynamo.sim.failures.faults import Fault
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.profiles import Draw
 from dynamo.sim.runs.simulation import faults_of
 
@@ -62,8 +62,10 @@ OF_HABIT = {field.name for field in fields(ClientProfile)}
 
 SETTLED_MS = 150
 WEIGHTS_MAX = (1, 3, 20)  # node weights, from an ordinary share to nearly everything
-LOSSY = Weather(jitter_ms=3, loss=0.1, double=0.1, straggle=0.05, straggle_ms=300, replay=0.05)
-LATE = Weather(jitter_ms=1, straggle=0.4, straggle_ms=80)
+LOSSY = NetworkConditions(
+    jitter_ms=3, loss=0.1, double=0.1, straggle=0.05, straggle_ms=300, replay=0.05
+)
+LATE = NetworkConditions(jitter_ms=1, straggle=0.4, straggle_ms=80)
 # Most attempts to repair the replicas fail.
 UNREPAIRED = (
     ("page lost", 0.3),
@@ -113,10 +115,10 @@ def scenario_with(
         levels=strict(config, copies),
     )
     usual: dict[str, Any] = {
-        "load_ms": 1_500, "every_ms": 100, "longest_ms": 300, "weather": Weather(jitter_ms=2),
+        "load_ms": 1_500, "every_ms": 100, "longest_ms": 300, "steps": (),
         "encode": False, "split": False, "work_ms": 0, "singly": False, "durability": "fsync",
         "interval_ms": 0, "drift": (), "forced": (), "broken": (), "core_ms": 0, "zones": (),
-        "steps": (),
+        "weather": NetworkConditions(jitter_ms=2),
     }  # fmt: skip
 
     def trigger(drawn: Draw) -> Draw:
@@ -204,7 +206,7 @@ def crashing(**changes: Any) -> Trigger:
             "nodes": 3,
             "every_ms": 40,
             "longest_ms": 100,
-            "weather": Weather(),
+            "weather": NetworkConditions(),
             "singly": True,
             **changes,
         },
@@ -219,7 +221,7 @@ FORWARDS = scenario_with(
     wandering=True,
     tries=1,
     timeout_ms=500,
-    weather=Weather(jitter_ms=60),
+    weather=NetworkConditions(jitter_ms=60),
     forced=(("overloaded", 0.5),),
 )
 BLIND_WRITES = {"read": 1, "modify": 2, "blind": 10}
@@ -245,7 +247,7 @@ def contested(**changes: Any) -> Trigger:
 
 CONTESTED = contested()
 # Ballots cross in transit.
-CROSSING_BALLOTS = contested(weather=Weather(delay_ms=10, jitter_ms=40))
+CROSSING_BALLOTS = contested(weather=NetworkConditions(delay_ms=10, jitter_ms=40))
 # A joining node is lost and removed while it is receiving its partitions.
 JOINER_LOST = _lost(Step(200, "join", ("n6",)), Step(500, "remove", ("n6",)))
 # A machine is permanently lost and force-removed while clients read keys that were written once.

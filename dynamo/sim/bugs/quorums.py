@@ -31,7 +31,7 @@ from dynamo.sim.bugs.needs import (
 )
 from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.hardware.machine import Disk
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry()
 
@@ -130,7 +130,7 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
         apart=True,
         every_ms=25,
         longest_ms=6,
-        weather=Weather(straggle=0.6, straggle_ms=40),
+        weather=NetworkConditions(straggle=0.6, straggle_ms=40),
         forced=(("copies lost", 0.5),),
     ),
 )
@@ -164,7 +164,7 @@ def numbers_begin_alike(patcher: Patcher) -> None:
     "D1",
     "I6",
     trigger=scenario_with(
-        "kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)
+        "kill", r=1, w=3, every_ms=20, longest_ms=30, weather=NetworkConditions(jitter_ms=4)
     ),
 )
 def sent_before_the_commit(patcher: Patcher) -> None:

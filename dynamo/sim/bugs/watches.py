@@ -7,13 +7,15 @@ from dynamo.client.watching.versions import Version
 from dynamo.core.coordinator.waiters import Topic, Waiters
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LOSSY, scenario_with
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry("groups")
 
 WRITES = {"row": 1}
-CALM = scenario_with(weights=WRITES, watchers=3, load_ms=700, weather=Weather())
-EXPIRING = scenario_with(weights=WRITES, watchers=3, load_ms=700, mortal=1.0, weather=Weather())
+CALM = scenario_with(weights=WRITES, watchers=3, load_ms=700, weather=NetworkConditions())
+EXPIRING = scenario_with(
+    weights=WRITES, watchers=3, load_ms=700, mortal=1.0, weather=NetworkConditions()
+)
 DIVERGING = scenario_with("split", "kill", weights=WRITES, watchers=6, load_ms=2_000, weather=LOSSY)
 
 

@@ -24,7 +24,7 @@ from dynamo.core.node import Node
 from dynamo.sim.cluster.census import CLUSTER
 from dynamo.sim.hardware.agenda import Agenda
 from dynamo.sim.hardware.machine import Disk, Host
-from dynamo.sim.hardware.network import Delivery, Frame, Network, Weather
+from dynamo.sim.hardware.network import Delivery, Frame, Network, NetworkConditions
 
 CONFIG = Config(partitions=8)
 TICK_MS = 20
@@ -32,13 +32,15 @@ SETTLE_LIMIT_MS = 90_000
 ADDRESSES = tuple(f"10.0.0.{number}" for number in range(1, 10))
 CLIENT_PORT, PEER_PORT = 7001, 7101
 CLIENT = b"client"
-CALM = Weather()
+CALM = NetworkConditions()
 
 
 class PodScheduler:
     """Runs nodes whose seed name resolves to the addresses of all running nodes."""
 
-    def __init__(self, seed: int, founders: Iterable[str], weather: Weather = CALM) -> None:
+    def __init__(
+        self, seed: int, founders: Iterable[str], weather: NetworkConditions = CALM
+    ) -> None:
         self.now_ms = 0
         self.founders = tuple(founders)
         self.rng = random.Random(f"{seed}/rescheduling")
@@ -166,7 +168,9 @@ def run(seed: int) -> list[str]:
     count = rng.choice((1, 2, 3, 3, 3, 5))
     pods = [f"dynamo-{number}" for number in range(count + rng.randrange(4))]
     loss = rng.choice((0.0, 0.0, 0.05))
-    weather = Weather(jitter_ms=60, loss=loss, double=loss, straggle=loss, straggle_ms=8_000)
+    weather = NetworkConditions(
+        jitter_ms=60, loss=loss, double=loss, straggle=loss, straggle_ms=8_000
+    )
     world = PodScheduler(seed, pods[:count], weather)
     spared = rng.choice(world.founders)
     for pod in rng.sample(pods, len(pods)):

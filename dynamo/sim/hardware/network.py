@@ -4,8 +4,8 @@ As in production, a frame carries all messages of one step for one receiver, and
 whole frames. Each frame has its own delay, so frames can be reordered, as they can across a real
 reconnect.
 
-`Weather` selects constant, uniform or heavy-tailed latency. With a heavy tail, one frame in a
-hundred takes twenty times as long.
+`NetworkConditions` selects constant, uniform or heavy-tailed latency. With a heavy tail, one frame
+in a hundred takes twenty times as long.
 
 Corruption applies only in runs that encode frames as bytes. The receiver must detect it, count it
 and be unaffected.
@@ -43,7 +43,7 @@ Delivery = tuple[int, str, str, Frame]  # at_ms, from, to, frame
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class NetworkConditions:
     """The network conditions while faults are active. Rates are per frame."""
 
     delay_ms: int = 1  # every frame takes at least this long
@@ -68,7 +68,7 @@ class Network:
 
     REPLAY_KEPT = 16
 
-    def __init__(self, rng: random.Random, weather: Weather) -> None:
+    def __init__(self, rng: random.Random, weather: NetworkConditions) -> None:
         self._rng = rng
         self.weather = weather
         self._dropping: dict[tuple[str, str], int] = {}  # directed link -> cuts on it
@@ -98,7 +98,7 @@ class Network:
                 counts["held"] += 1
                 self._held.setdefault(link, []).append(frame)
                 return []
-        weather, draw = self._weather, self._rng.random
+        weather, draw = self._conditions, self._rng.random
         deliveries: list[Delivery] = []
         if again and weather.replay and draw() < weather.replay:
             deliveries += self._replay(now_ms, source, target, frame)
@@ -124,7 +124,7 @@ class Network:
             return -1
         self.counts["sent"] += 1
         if self._spread_ms and not self._slow_ms:  # a shortcut for the common case
-            return self._weather.delay_ms + int(self._rng.random() * self._spread_ms)
+            return self._conditions.delay_ms + int(self._rng.random() * self._spread_ms)
         return self._delay_ms(source, target)
 
     def _corrupted(self, frame: Frame) -> Frame:
@@ -148,7 +148,7 @@ class Network:
         return [(now_ms + self._delay_ms(old_source, old_target), old_source, old_target, old)]
 
     def _delay_ms(self, source: str, target: str) -> int:
-        weather, draw = self._weather, self._rng.random
+        weather, draw = self._conditions, self._rng.random
         delay, jitter_ms = weather.delay_ms, weather.jitter_ms
         if jitter_ms:
             if weather.shape == "even":
@@ -164,13 +164,13 @@ class Network:
         return delay
 
     @property
-    def weather(self) -> Weather:
+    def weather(self) -> NetworkConditions:
         """The current network conditions, apart from cut links."""
-        return self._weather
+        return self._conditions
 
     @weather.setter
-    def weather(self, weather: Weather) -> None:
-        self._weather = weather
+    def weather(self, weather: NetworkConditions) -> None:
+        self._conditions = weather
         rates = weather.loss + weather.double + weather.replay + weather.corrupt
         self._every_frame_once = not rates
         even = weather.shape == "even" and weather.jitter_ms and not weather.straggle
@@ -227,7 +227,7 @@ class Network:
 
     def heal(self, now_ms: int) -> list[Delivery]:
         """End all network faults, and deliver the held frames."""
-        self.weather = Weather()
+        self.weather = NetworkConditions()
         self._dropping.clear()
         self._holding.clear()
         self._slow_ms.clear()

@@ -32,7 +32,7 @@ from dynamo.sim.clients.client_profiles import besides, habits, strict
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import growth
 
 FAULTS_LISTED = 20  # faults listed in a scenario's description
@@ -69,7 +69,7 @@ class Draw:
     seed: int
     nodes: int
     config: Config
-    weather: Weather
+    weather: NetworkConditions
     kinds: tuple[str, ...]
     every_ms: int  # mean time between faults
     longest_ms: int  # a fault's longest duration
@@ -119,7 +119,7 @@ class Draw:
     def faultless(self) -> bool:
         """Whether no fault, network problem or ring change is injected."""
         faults = self.kinds or self.faults or self.forced or self.broken or self.steps
-        return not faults and self.weather == Weather()
+        return not faults and self.weather == NetworkConditions()
 
     @property
     def buries(self) -> bool:
@@ -243,7 +243,13 @@ def calm(seed: int) -> Draw:
         for habit in drawn.habits
     )
     return replace(
-        drawn, kinds=(), weather=Weather(), forced=(), broken=(), load_ms=3_000, habits=patient
+        drawn,
+        kinds=(),
+        weather=NetworkConditions(),
+        forced=(),
+        broken=(),
+        load_ms=3_000,
+        habits=patient,
     )
 
 
@@ -261,7 +267,7 @@ def conditions(seed: int) -> Draw:
         config=replace(drawn.config, n=3, r=0, w=0, partitions=4),
         habits=clients,
         kinds=BESIDE_CLONES if faulty else (),
-        weather=drawn.weather if faulty else Weather(),
+        weather=drawn.weather if faulty else NetworkConditions(),
         durability="fsync",
         singly=False,
         forced=(),
@@ -434,13 +440,13 @@ def clones(seed: int) -> Draw:
     drawn, rng = short(seed), random.Random(f"{seed}/clones")
     patience_ms = drawn.config.probe_timeout_ms + 200
     config = replace(drawn.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
-    late = Weather(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
+    late = NetworkConditions(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
     return replace(
         drawn,
         profile="clones",
         config=config,
         kinds=("clone", *rng.sample(BESIDE_CLONES, 3)),
-        weather=rng.choice((Weather(), late)),
+        weather=rng.choice((NetworkConditions(), late)),
         every_ms=rng.choice((100, 300, 800)),
         longest_ms=rng.choice((500, 1_500, 4_000)),
         durability="fsync",
@@ -474,7 +480,9 @@ def wan(seed: int) -> Draw:
         profile="wan",
         nodes=rng.choice((3, 3, 4, 5)),  # three nodes have no fallback node
         config=config,
-        weather=Weather(delay_ms=rng.randrange(80, 151), jitter_ms=rng.choice((0, 3, 10))),
+        weather=NetworkConditions(
+            delay_ms=rng.randrange(80, 151), jitter_ms=rng.choice((0, 3, 10))
+        ),
         kinds=("kill", *rng.sample(BESIDE_CLONES[1:], 2)),
         every_ms=rng.choice((700, 2_000)),
         longest_ms=rng.choice((500, 2_500)),
@@ -529,11 +537,11 @@ def _drawn(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     n = rng.choice((*(3,) * (10 if long else 6), 1, 2, 4, 5))
     config = _config(rng, nodes, n, long)
     durability = "interval" if rng.random() < 0.25 else "fsync"
-    weather, kinds = _weather(rng), _kinds(seed, rng, config, nodes, durability)
+    weather, kinds = _network(rng), _kinds(seed, rng, config, nodes, durability)
     singly = rng.random() < 0.15
     if singly:
         # Duplicates from retries are violations here, and are not excused.
-        weather, kinds, durability = Weather(), SINGLE, "fsync"
+        weather, kinds, durability = NetworkConditions(), SINGLE, "fsync"
     encode = seed % 8 == 7
     if encode and not singly and rng.random() < 0.6:
         weather = replace(weather, corrupt=rng.choice((0.001, 0.01, 0.05)))
@@ -614,10 +622,10 @@ def _config(rng: random.Random, nodes: int, n: int, long: bool) -> Config:
     )
 
 
-def _weather(rng: random.Random) -> Weather:
+def _network(rng: random.Random) -> NetworkConditions:
     if rng.random() < 0.2:
-        return Weather()
-    return Weather(
+        return NetworkConditions()
+    return NetworkConditions(
         delay_ms=rng.choice((0, 1, 1, 2)),
         jitter_ms=rng.choice((0, 1, 3, 10)),
         loss=rng.choice((0.0, 0.0, 0.01, 0.05, 0.15)),

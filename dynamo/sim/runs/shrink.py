@@ -28,11 +28,11 @@ from typing import Any, NamedTuple
 from dynamo.core.base.config import Config
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures.faults import Fault
-from dynamo.sim.hardware.network import Weather
+from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.regress import plain
 from dynamo.sim.runs.simulation import Draw, faults_of
 
-STILL = Weather(jitter_ms=0)
+STILL = NetworkConditions(jitter_ms=0)
 CHANCES = 3  # seeds with which a large reduction is tried
 FURTHER = 1_000_003  # the distance between those seeds
 SLACK = 1.02  # a simpler scenario may have this many times more events
@@ -75,7 +75,7 @@ class Shrinker:
             "faults": self._faults,
             "nodes": self._nodes,
             "background traffic": self._quiet,
-            "weather": self._weather,
+            "weather": self._network,
             "operations": self._acts,
             "keys": self._keys,
             "knobs": self._knobs,
@@ -207,16 +207,16 @@ class Shrinker:
             return False
         return (yield from self._try(replace(self.best, config=config), chances, slack))
 
-    def _weather(self) -> Steps:
+    def _network(self) -> Steps:
         """Try in-order delivery after 1 ms, and otherwise remove one network problem at a time."""
-        for weather in (STILL, Weather()):
+        for weather in (STILL, NetworkConditions()):
             if self.best.weather == STILL:
                 return
             if (yield from self._try(replace(self.best, weather=weather), CHANCES, SLACK)):
                 return
         yield from self._plainer(
             replace(self.best, weather=replace(self.best.weather, **{name: getattr(STILL, name)}))
-            for name in [field.name for field in fields(Weather)]
+            for name in [field.name for field in fields(NetworkConditions)]
         )
 
     # --- small reductions -----------------------------------------------------------------------

@@ -32,7 +32,7 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import Forced
 from dynamo.sim.failures.nemesis import Nemesis
-from dynamo.sim.hardware.network import Network, Weather
+from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import verdict
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import Draw, draw
@@ -162,7 +162,7 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> O
     """Run the clients through the fault and liveness phases, until all have finished."""
     for name in drawn.names:
         world.start(name)
-    world.network.weather = Weather()
+    world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
     for action, (bucket, properties) in BUCKETS.items():
         if any(habit and action in habit.weights for habit in drawn.habits):
