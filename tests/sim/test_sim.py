@@ -152,9 +152,9 @@ def test_every_operation_succeeds_without_faults(number: int) -> None:
     drawn = draw(number)
     usual = {name: getattr(Config(), name) for name in LIMITS}
     habits = tuple(
-        replace(habit, weights={**habit.weights, "quit": 0, "pile": 0, "borrow": 0}, hasty=0.0)
-        for habit in drawn.habits
-        if habit is not None
+        replace(profile, weights={**profile.weights, "quit": 0, "pile": 0, "borrow": 0}, hasty=0.0)
+        for profile in drawn.habits
+        if profile is not None
     )
     report = run(
         replace(

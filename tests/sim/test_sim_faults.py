@@ -664,8 +664,8 @@ def test_forcing_probabilities_cover_all_points_within_their_limits() -> None:
 
 def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
     drawn = short(1)
-    habit = drawn.habits[0]
-    assert habit is not None
+    profile = drawn.habits[0]
+    assert profile is not None
     return replace(
         drawn,
         nodes=nodes,
@@ -676,7 +676,7 @@ def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
         load_ms=2_000,
         config=CONFIG,
         forced=(),
-        habits=(replace(habit, pinned=""),),
+        habits=(replace(profile, pinned=""),),
     )
 
 

@@ -133,8 +133,8 @@ def shrunk(shrinker: Shrinker, run_trial: Callable[[Draw], Trial], tries: int = 
 
 def weigh(drawn: Draw) -> int:
     """Return a fake event count that grows with the size of the scenario."""
-    clients = [habit for habit in drawn.habits if habit is not None]
-    acts = sum(habit.acts or 200 for habit in clients)
+    clients = [profile for profile in drawn.habits if profile is not None]
+    acts = sum(profile.acts or 200 for profile in clients)
     return drawn.nodes * drawn.load_ms + acts + len(drawn.faults or faults_of(drawn))
 
 
@@ -160,7 +160,7 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
 
     first = replace(drawn, faults=faults_of(drawn))
     best = shrunk(Shrinker(drawn, "I3", Trial(("I3",), weigh(first))), run_trial)
-    assert [i for i, habit in enumerate(best.habits) if habit is not None] == [2]
+    assert [i for i, profile in enumerate(best.habits) if profile is not None] == [2]
     assert [fault.kind for fault in best.faults or ()] == [guilty.kind]
     assert 700 <= best.load_ms < 800
     assert best.nodes == max(2, int(guilty.host[1:]) if guilty.host else 2)

@@ -335,7 +335,7 @@ def _trial(outcome: Outcome) -> Any:
 
 def _progress(shrinker: Shrinker, left_s: float) -> str:
     best = shrinker.best
-    clients = sum(habit is not None for habit in best.habits)
+    clients = sum(client is not None for client in best.habits)
     faults = "drawn" if best.faults is None else f"{len(best.faults)}"
     return (
         f"{shrinker.trial.events:,} of {shrinker.first.events:,} events · {best.nodes} nodes, "

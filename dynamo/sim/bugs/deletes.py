@@ -51,15 +51,15 @@ def removed_node_returns(drawn: Draw) -> Draw:
 
 
 def clients_with(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
-    """Change the habits of every client except the loner."""
+    """Change the profile of every client except the loner."""
     return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
 
 
 def with_old_contexts(drawn: Draw) -> Draw:
     """One node coordinates all requests, and clients write with stale contexts."""
     drawn = deletes(drawn.seed)
-    habits = clients_with(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
-    return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=habits)
+    clients = clients_with(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
+    return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=clients)
 
 
 @bug("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", trigger=long_outages)

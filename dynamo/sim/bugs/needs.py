@@ -6,7 +6,7 @@ repeats them for a second or two:
 
     scenario_with("wipe", every_ms=40, keys=12)    disks are lost in turn, under many keys
 
-Unspecified options come from `CONFIG` and `HABIT`, and no other faults occur. The seed determines
+Unspecified options come from `CONFIG` and `CLIENT`, and no other faults occur. The seed determines
 frame order, client actions and fault targets. The usual invariants are checked.
 """
 
@@ -56,9 +56,9 @@ WEIGHTS = {
     "borrow": 1,
     "set": 1,
 }
-HABIT = ClientProfile(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
+CLIENT = ClientProfile(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
 CONFIG_FIELDS = {field.name for field in fields(Config)}
-OF_HABIT = {field.name for field in fields(ClientProfile)}
+CLIENT_FIELDS = {field.name for field in fields(ClientProfile)}
 
 SETTLED_MS = 150
 WEIGHTS_MAX = (1, 3, 20)  # node weights, from an ordinary share to nearly everything
@@ -91,17 +91,17 @@ def scenario_with(
     sets fields of `Config`, `ClientProfile` or `Draw`.
     """
     config = replace(CONFIG, **{name: x for name, x in changes.items() if name in CONFIG_FIELDS})
-    habit = replace(HABIT, **{name: x for name, x in changes.items() if name in OF_HABIT})
-    others = {name: x for name, x in changes.items() if name not in CONFIG_FIELDS | OF_HABIT}
+    client = replace(CLIENT, **{name: x for name, x in changes.items() if name in CLIENT_FIELDS})
+    others = {name: x for name, x in changes.items() if name not in CONFIG_FIELDS | CLIENT_FIELDS}
     nodes = others.pop("nodes", NODES)
     copies = min(config.n, nodes)
     if strictly:
-        habit = replace(habit, levels=_overlapping(config, copies))
+        client = replace(client, levels=_overlapping(config, copies))
     many = [
         replace(
-            habit,
+            client,
             forgetful=i == 0,
-            sloppy=habit.sloppy and i != 1,
+            sloppy=client.sloppy and i != 1,
             pinned=f"n{i % nodes + 1}" if apart else "",
         )
         for i in range(clients)

@@ -71,12 +71,12 @@ def full(name: str) -> bytes:
 
 def shared(client: Client) -> bytes:
     """Return a key that other clients also use, or the loner's private key."""
-    habit, rng = client.habit, client.rng
-    if habit.loner:
+    profile, rng = client.habit, client.rng
+    if profile.loner:
         return full(f"own-{client.name}")
-    if habit.hot and rng.random() < habit.hot:
+    if profile.hot and rng.random() < profile.hot:
         return full("k0")
-    return full(f"k{rng.randrange(habit.keys)}")
+    return full(f"k{rng.randrange(profile.keys)}")
 
 
 def read(client: Client) -> Lane:

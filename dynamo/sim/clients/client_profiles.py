@@ -75,7 +75,7 @@ class ClientProfile:
 RATE = 101
 
 
-def habits(
+def generate_clients(
     rng: random.Random, config: Config, nodes: int, exact: bool, crowded: bool
 ) -> tuple[ClientProfile, ...]:
     """Generate the clients of a seed, with the loner last."""
@@ -129,7 +129,7 @@ def habits(
 
 
 # Extra actions, with the share of seeds that use them. Each takes a fifth of a client's work.
-BESIDES = {
+EXTRA_ACTIONS = {
     "merging": (1 / 3, ("count", "tag")),
     "maps": (1 / 6, ("fill",)),
     "repeating": (1 / 6, ("repeat",)),
@@ -138,23 +138,23 @@ BESIDES = {
 }
 
 
-def besides(seed: int, clients: tuple[ClientProfile, ...]) -> tuple[ClientProfile, ...]:
+def with_extra_actions(seed: int, clients: tuple[ClientProfile, ...]) -> tuple[ClientProfile, ...]:
     """Return the same clients, which in some seeds also use buckets with other semantics.
 
     A separate generator is used, so that all other seeds stay unchanged.
     """
     more = [
         act
-        for name, (share, acts) in BESIDES.items()
+        for name, (share, acts) in EXTRA_ACTIONS.items()
         if random.Random(f"{seed}/{name}").random() < share
         for act in acts
     ]
     return tuple(
-        habit
-        if habit.loner
-        else replace(habit, weights={**habit.weights, **dict.fromkeys(more, weight)})
-        for habit in clients
-        for weight in (sum(habit.weights.values()) // 4,)
+        profile
+        if profile.loner
+        else replace(profile, weights={**profile.weights, **dict.fromkeys(more, weight)})
+        for profile in clients
+        for weight in (sum(profile.weights.values()) // 4,)
     )
 
 

@@ -102,10 +102,10 @@ class Client(Caller):
     """One application: chooses actions, tracks contexts and reports to the oracle."""
 
     def __init__(
-        self, name: str, habit: ClientProfile, world: World, rng: random.Random, until_ms: int
+        self, name: str, profile: ClientProfile, world: World, rng: random.Random, until_ms: int
     ) -> None:
-        super().__init__(name, world, rng, habit.via)
-        self.habit = habit
+        super().__init__(name, world, rng, profile.via)
+        self.habit = profile
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
         self.oracle = world.oracle
         self.last = ""  # loner: its last write, if that was acknowledged
@@ -119,9 +119,9 @@ class Client(Caller):
         self._left_alone: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._serial = 0
         self._acts = 0
-        self.names = list(habit.weights)  # its actions
-        self.limits = list(accumulate(habit.weights.values()))
-        self.pace = Pace(0, [habit.pace_ms or 1])
+        self.names = list(profile.weights)  # its actions
+        self.limits = list(accumulate(profile.weights.values()))
+        self.pace = Pace(0, [profile.pace_ms or 1])
         self._busy = 0  # running lanes
         self._more = 0  # actions still to start in the current group (see `ClientProfile.together`)
         self._next: Callable[[Client], Lane] | None = None
@@ -202,19 +202,21 @@ class Client(Caller):
 
     def _start(self) -> Lane | None:
         """Return the next action, if one is due."""
-        habit = self.habit
-        over = self.world.now_ms >= self.until_ms or bool(habit.acts and self._acts >= habit.acts)
+        profile = self.habit
+        over = self.world.now_ms >= self.until_ms or bool(
+            profile.acts and self._acts >= profile.acts
+        )
         if self.gone or over or self._next is None:
             return None
-        if habit.pace_ms:
+        if profile.pace_ms:
             if not self._more:
                 # Like a web page that is assembled from several keys.
-                self._more = habit.together
+                self._more = profile.together
                 self._wait(self._pace_ms())
             self._more -= 1
             if self._more:
                 self._sleep(self.world.now_ms, None)
-            if self._busy >= habit.lanes:
+            if self._busy >= profile.lanes:
                 self.world.mark("all lanes busy")
                 return None
         self._acts += 1
@@ -503,7 +505,7 @@ class Client(Caller):
 
         An `update` has no payload yet, and what it covers is unknown.
         """
-        habit, world, draw = self.habit, self.world, self.rng.random
+        profile, world, draw = self.habit, self.world, self.rng.random
         levels = self.levels() if levels is None else levels
         uid = self.new_uid()
         context, seen = (known.context, known.seen) if known is not None else (b"", 0)
@@ -514,24 +516,24 @@ class Client(Caller):
         copies = min(world.config.n, len(world.hosts))
         own_w = world.config.w or quorum(copies)
         write.frail = self.level(levels.w, world.config.w) < min(own_w, copies)
-        flags = (m.SLOPPY if habit.sloppy else 0) | (m.DELETE if delete else 0)
-        if habit.durable and draw() < habit.durable:
+        flags = (m.SLOPPY if profile.sloppy else 0) | (m.DELETE if delete else 0)
+        if profile.durable and draw() < profile.durable:
             flags |= m.DURABLE
         ttl_ms = 0
         if update:
             flags |= m.UPDATE
-        elif habit.mortal and not delete and body is None and draw() < habit.mortal:
+        elif profile.mortal and not delete and body is None and draw() < profile.mortal:
             ttl_ms = self.rng.choice((20, 300, 2_000))
             self.oracle.of(key).note_mortal(write)
         params = PutParams(levels.w, levels.pw, flags, ttl_ms, write.payload or b"")
         op = Op(
             m.Put,
             key,
-            world.now_ms + habit.timeout_ms,
+            world.now_ms + profile.timeout_ms,
             params,
             mode=mode,
             context=context,
-            tries=habit.tries,
+            tries=profile.tries,
             pin=self._pin(),
         )
         op.waiter = uid

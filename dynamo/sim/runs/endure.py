@@ -145,10 +145,12 @@ class Endure:
         # Frames from a host whose clock was frozen look old until its peers adjust.
         world.run_until(max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS))
         until_ms = world.now_ms + SERVE_MS
-        keys = max((habit.keys for habit in self._drawn.habits if habit is not None), default=1)
+        keys = max(
+            (profile.keys for profile in self._drawn.habits if profile is not None), default=1
+        )
         askers = []
         for name in self.core:
-            habit = ClientProfile(
+            profile = ClientProfile(
                 weights={"cold": 1, "read": 2},
                 keys=keys,
                 think_ms=10,
@@ -158,7 +160,7 @@ class Endure:
                 acts=ACTS,
             )
             rng = random.Random(f"{world.seed}/core/{name}")
-            asker = Client(f"core-{name}", habit, world, rng, until_ms)
+            asker = Client(f"core-{name}", profile, world, rng, until_ms)
             # Its only seed is the node under test. Each dead seed would cost 100 ms, and a request
             # may have only 300.
             asker.engine = Engine([world.address_of[name]], rng)

@@ -28,7 +28,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.checkers.oracle import NEVER_MS
-from dynamo.sim.clients.client_profiles import besides, habits, strict
+from dynamo.sim.clients.client_profiles import generate_clients, strict, with_extra_actions
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
@@ -162,7 +162,7 @@ class Draw:
             broken = ", ".join(f"{host} {how}" for host, how in self.broken)
             lines.append(f"  broken in the liveness phase: {broken}, for {self.core_ms} ms")
         lines += self._describe_faults()
-        lines += [f"  c{i} {_unusual(habit)}" for i, habit in enumerate(self.habits) if habit]
+        lines += [f"  c{i} {_unusual(client)}" for i, client in enumerate(self.habits) if client]
         return "\n".join(lines)
 
     def _describe_faults(self) -> list[str]:
@@ -239,8 +239,8 @@ def calm(seed: int) -> Draw:
     nodes = rng.choice((3, 4, 5))
     drawn = _drawn(seed, rng, nodes, "calm")
     patient = tuple(
-        habit and replace(habit, hasty=0.0, weights={**habit.weights, "pile": 0, "quit": 0})
-        for habit in drawn.habits
+        client and replace(client, hasty=0.0, weights={**client.weights, "pile": 0, "quit": 0})
+        for client in drawn.habits
     )
     return replace(
         drawn,
@@ -305,7 +305,9 @@ def membership(seed: int) -> Draw:
         singly=False,
         longest_ms=rng.choice((100, 500, 1_500)),
         every_ms=rng.choice((300, 1_000, 3_000)),
-        habits=besides(seed, habits(rng, config, nodes, rng.random() < 0.5, rng.random() < 0.2)),
+        habits=with_extra_actions(
+            seed, generate_clients(rng, config, nodes, rng.random() < 0.5, rng.random() < 0.2)
+        ),
         work_ms=rng.choice((0, 2, 3, 4, 6)),
         broken=(),
         core_ms=0,
@@ -332,7 +334,7 @@ def deletes(seed: int) -> Draw:
         every_ms=rng.choice((200, 500, 1_000, 2_000)),
         longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(drawn)),
         core_ms=1_000 if drawn.broken else 0,
-        habits=tuple(habit and _deleting(rng, habit) for habit in drawn.habits),
+        habits=tuple(client and _deleting(rng, client) for client in drawn.habits),
         forced=drawn.forced + force.draw_chances(rng, force.OF_PURGES),
     )
 
@@ -345,7 +347,7 @@ def turnover(seed: int) -> Draw:
         profile="turnover",
         config=_brief(rng, drawn.config),
         forced=force.draw_chances(rng, force.OF_TREES, 0.5),
-        habits=tuple(habit and _deleting(rng, habit) for habit in drawn.habits),
+        habits=tuple(client and _deleting(rng, client) for client in drawn.habits),
     )
 
 
@@ -378,8 +380,8 @@ def groups(seed: int) -> Draw:
     """Ordered groups and watch. Even seeds have every kind of fault; odd seeds change the ring."""
     drawn, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
     load_ms = 3_000
-    habit = ClientProfile(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
-    careful = replace(habit, levels=strict(drawn.config, drawn.copies))
+    client = ClientProfile(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
+    careful = replace(client, levels=strict(drawn.config, drawn.copies))
     if rng.random() < 0.4 and not drawn.singly:  # replicas often differ when they are listed
         lagging = dict(drawn.forced) | {"copies lost": 0.25, "repair lost": 0.7}
         config = replace(drawn.config, replica_timeout_ms=400, exchange_ms=1_000)
@@ -389,7 +391,7 @@ def groups(seed: int) -> Draw:
         profile="groups",
         watchers=3,
         config=replace(drawn.config, partitions=min(drawn.config.partitions, 4)),
-        habits=(careful, careful, habit),
+        habits=(careful, careful, client),
         steps=tuple(x._replace(at_ms=x.at_ms * load_ms // drawn.load_ms) for x in drawn.steps),
         load_ms=load_ms,
         every_ms=rng.choice((100, 300, 600)),
@@ -402,12 +404,12 @@ def groups(seed: int) -> Draw:
 def expiry(seed: int) -> Draw:
     """Expiring keys and purges. Three seeds in four have crashes and network faults."""
     drawn, rng = conditions(seed), random.Random(f"{seed}/expiry")
-    habit = ClientProfile({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
+    client = ClientProfile({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
     return replace(
         drawn,
         profile="expiry",
         config=replace(_brief(rng, drawn.config), timeout_ms_max=rng.choice((150, 300))),
-        habits=(habit, replace(habit, wandering=True, mixed=True), replace(habit, via="n1")),
+        habits=(client, replace(client, wandering=True, mixed=True), replace(client, via="n1")),
         every_ms=rng.choice((500, 1_500, 3_000)),  # a purge needs a second without faults
         forced=force.draw_chances(rng, force.OF_PURGES),
         load_ms=6_000,
@@ -425,14 +427,14 @@ def _brief(rng: random.Random, config: Config) -> Config:
     )
 
 
-def _deleting(rng: random.Random, habit: ClientProfile) -> ClientProfile:
+def _deleting(rng: random.Random, client: ClientProfile) -> ClientProfile:
     """Return the same client, changed to mostly delete and rewrite keys."""
-    if habit.loner:
-        return habit
-    kept = {name: weight // 4 for name, weight in habit.weights.items()}
+    if client.loner:
+        return client
+    kept = {name: weight // 4 for name, weight in client.weights.items()}
     weights = {**kept, "exhume": 100, "remove": 20, "churn": rng.choice((0, 20)), "borrow": 10}
     mortal = rng.choice((0.0, 0.1, 0.3))
-    return replace(habit, weights=weights, mortal=mortal, lanes=max(8, habit.lanes))
+    return replace(client, weights=weights, mortal=mortal, lanes=max(8, client.lanes))
 
 
 def clones(seed: int) -> Draw:
@@ -474,7 +476,7 @@ def wan(seed: int) -> Draw:
         exchange_ms=3_000,
     )
     weights = {"read": 1, "modify": 1, "blind": 1, "set": 4, "count": 2}
-    habit = ClientProfile(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
+    client = ClientProfile(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
     return replace(
         drawn,
         profile="wan",
@@ -488,7 +490,7 @@ def wan(seed: int) -> Draw:
         longest_ms=rng.choice((500, 2_500)),
         load_ms=18_000,
         core_ms=12_000,
-        habits=(habit, habit, replace(habit, wandering=True)),
+        habits=(client, client, replace(client, wandering=True)),
         durability="fsync",
         interval_ms=0,
         singly=False,
@@ -562,7 +564,9 @@ def _drawn(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
         every_ms=rng.choice((100, 300, 300, 1_000)),
         longest_ms=0,
         load_ms=0,
-        habits=besides(seed, habits(rng, config, nodes, exact, profile != "default")),
+        habits=with_extra_actions(
+            seed, generate_clients(rng, config, nodes, exact, profile != "default")
+        ),
         encode=encode,
         split=rng.random() < (0.1 if profile == "default" else 0.3),
         notice_lost=rng.random() < 0.7,

@@ -76,10 +76,10 @@ class Shrinker:
             "nodes": self._nodes,
             "background traffic": self._quiet,
             "weather": self._network,
-            "operations": self._acts,
+            "operations": self._operations,
             "keys": self._keys,
-            "knobs": self._knobs,
-            "habits": self._habits,
+            "knobs": self._settings,
+            "habits": self._client_options,
             "details of faults": self._details,
         }
         while True:
@@ -112,7 +112,7 @@ class Shrinker:
                 return True
         return False
 
-    def _plainer(self, candidates: Iterator[Draw]) -> Steps:
+    def _try_each(self, candidates: Iterator[Draw]) -> Steps:
         for candidate in candidates:
             yield from self._try(candidate, slack=SLACK)
 
@@ -132,7 +132,7 @@ class Shrinker:
 
     def _clients(self) -> Steps:
         """Try one client, then two, then removing one at a time."""
-        there = [i for i, habit in enumerate(self.best.habits) if habit is not None]
+        there = [i for i, client in enumerate(self.best.habits) if client is not None]
         if len(there) > 1:
             alone = (self._with_clients([i]) for i in there)
             if (yield from self._first_of(alone, CHANCES)):
@@ -142,14 +142,14 @@ class Shrinker:
             if (yield from self._first_of(pairs)):
                 return
         for i in there:
-            left = [j for j, habit in enumerate(self.best.habits) if habit is not None and j != i]
+            left = [j for j, client in enumerate(self.best.habits) if client is not None and j != i]
             if left:
                 yield from self._try(self._with_clients(left), CHANCES)
 
     def _with_clients(self, kept: list[int]) -> Draw:
-        habits = self.best.habits
+        clients = self.best.habits
         return replace(
-            self.best, habits=tuple(h if i in kept else None for i, h in enumerate(habits))
+            self.best, habits=tuple(h if i in kept else None for i, h in enumerate(clients))
         )
 
     def _faults(self) -> Steps:
@@ -182,8 +182,8 @@ class Shrinker:
         for nodes in range(1, self.best.nodes):
             names = [f"n{i + 1}" for i in range(nodes)]
             faults = tuple(fault for fault in self._given() if fault.host in names)
-            habits = self._each_habit(partial(_unpinned, names))
-            candidate = replace(self.best, nodes=nodes, faults=faults, habits=habits)
+            clients = self._map_clients(partial(_unpinned, names))
+            candidate = replace(self.best, nodes=nodes, faults=faults, habits=clients)
             if (yield from self._try(candidate, CHANCES)):
                 return
 
@@ -214,29 +214,29 @@ class Shrinker:
                 return
             if (yield from self._try(replace(self.best, weather=weather), CHANCES, SLACK)):
                 return
-        yield from self._plainer(
+        yield from self._try_each(
             replace(self.best, weather=replace(self.best.weather, **{name: getattr(STILL, name)}))
             for name in [field.name for field in fields(NetworkConditions)]
         )
 
     # --- small reductions -----------------------------------------------------------------------
 
-    def _acts(self) -> Steps:
+    def _operations(self) -> Steps:
         """Fewer operations: each client stops after one, two, four, ..."""
         for i in range(len(self.best.habits)):
-            habit = self.best.habits[i]
-            top = habit.acts if habit is not None and habit.acts else 1 << 7
-            for acts in _below(top) if habit is not None else ():
-                if (yield from self._try(self._with_habit(i, acts=acts), slack=SLACK)):
+            client = self.best.habits[i]
+            top = client.acts if client is not None and client.acts else 1 << 7
+            for acts in _below(top) if client is not None else ():
+                if (yield from self._try(self._with_client(i, acts=acts), slack=SLACK)):
                     break
 
     def _keys(self) -> Steps:
         for keys in (1, 2, 4):
-            habits = self._each_habit(partial(_narrowed, keys))
-            if (yield from self._try(replace(self.best, habits=habits), CHANCES)):
+            clients = self._map_clients(partial(_narrowed, keys))
+            if (yield from self._try(replace(self.best, habits=clients), CHANCES)):
                 return
 
-    def _knobs(self) -> Steps:
+    def _settings(self) -> Steps:
         """Reset settings and world options to their defaults."""
         usual = Config()
         for name in [field.name for field in fields(Config)]:
@@ -255,19 +255,19 @@ class Shrinker:
     def _with(self, name: str, value: Any) -> Draw:
         return replace(self.best, **{name: value})
 
-    def _habits(self) -> Steps:
+    def _client_options(self) -> Steps:
         """Reduce the clients' kinds of actions, and reset their options."""
         ordinary = _defaults(ClientProfile, "keys", "think_ms", "timeout_ms", "loner", "acts")
         for i in range(len(self.best.habits)):
-            if (habit := self.best.habits[i]) is None:
+            if (client := self.best.habits[i]) is None:
                 continue
-            for action in habit.weights:
-                weights = {**habit.weights, action: 0}
-                if habit.weights[action] and any(weights.values()):
-                    yield from self._try(self._with_habit(i, weights=weights), slack=SLACK)
-                    habit = self.best.habits[i] or habit
+            for action in client.weights:
+                weights = {**client.weights, action: 0}
+                if client.weights[action] and any(weights.values()):
+                    yield from self._try(self._with_client(i, weights=weights), slack=SLACK)
+                    client = self.best.habits[i] or client
             for name, value in ordinary.items():
-                yield from self._try(self._with_habit(i, **{name: value}), slack=SLACK)
+                yield from self._try(self._with_client(i, **{name: value}), slack=SLACK)
 
     def _details(self) -> Steps:
         """Minimise each fault's duration and the hosts that it affects."""
@@ -288,25 +288,25 @@ class Shrinker:
         given = self._given()
         return replace(self.best, faults=(*given[:i], fault, *given[i + 1 :]))
 
-    def _with_habit(self, i: int, **changes: Any) -> Draw:
-        habits = list(self.best.habits)
-        habit = habits[i]
-        assert habit is not None
-        habits[i] = replace(habit, **changes)
-        return replace(self.best, habits=tuple(habits))
+    def _with_client(self, i: int, **changes: Any) -> Draw:
+        clients = list(self.best.habits)
+        client = clients[i]
+        assert client is not None
+        clients[i] = replace(client, **changes)
+        return replace(self.best, habits=tuple(clients))
 
-    def _each_habit(
+    def _map_clients(
         self, change: Callable[[ClientProfile], ClientProfile]
     ) -> tuple[ClientProfile | None, ...]:
-        return tuple(habit and change(habit) for habit in self.best.habits)
+        return tuple(client and change(client) for client in self.best.habits)
 
 
-def _unpinned(names: list[str], habit: ClientProfile) -> ClientProfile:
-    return habit if habit.pinned in names else replace(habit, pinned="")
+def _unpinned(names: list[str], client: ClientProfile) -> ClientProfile:
+    return client if client.pinned in names else replace(client, pinned="")
 
 
-def _narrowed(keys: int, habit: ClientProfile) -> ClientProfile:
-    return replace(habit, keys=min(keys, habit.keys))
+def _narrowed(keys: int, client: ClientProfile) -> ClientProfile:
+    return replace(client, keys=min(keys, client.keys))
 
 
 def _defaults(kind: type[Any], *but: str) -> dict[str, Any]:

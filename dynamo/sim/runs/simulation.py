@@ -165,16 +165,16 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> O
     world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
     for action, (bucket, properties) in BUCKETS.items():
-        if any(habit and action in habit.weights for habit in drawn.habits):
+        if any(profile and action in profile.weights for profile in drawn.habits):
             install(world, bucket, properties)
     world.network.weather = drawn.weather
     began_ms = world.now_ms
     until_ms = began_ms + drawn.load_ms
     pace = Pace(began_ms, [x.pace_ms for x in drawn.habits if x and x.pace_ms] or [1])
-    for i, habit in enumerate(drawn.habits):
+    for i, profile in enumerate(drawn.habits):
         rng = random.Random(f"{drawn.seed}/client/{i}")
-        if habit is not None:
-            client = Client(f"c{i}", habit, world, rng, until_ms)
+        if profile is not None:
+            client = Client(f"c{i}", profile, world, rng, until_ms)
             client.pace = pace
             clients.append(client)
             client.begin(began_ms + rng.randrange(50), choose)
