@@ -138,8 +138,8 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
     draws += [entry.tailored(number) for number, entry in enumerate(made_for.values())]
     lines = core_lines()
     with lines:
-        for drawn in draws:
-            simulation.run(drawn, tracing=False)
+        for scenario in draws:
+            simulation.run(scenario, tracing=False)
     counts = lines.counts().values()
     done, there = sum(done for done, _ in counts), sum(there for _, there in counts)
     assert done >= 0.9 * there, f"{done} of {there}: {lines.missed()}"
@@ -149,22 +149,22 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
 @pytest.mark.parametrize("number", range(6))
 def test_every_operation_succeeds_without_faults(number: int) -> None:
     """Without faults, message loss or tight limits, nothing times out or is rejected."""
-    drawn = draw(number)
+    scenario = draw(number)
     usual = {name: getattr(Config(), name) for name in LIMITS}
     habits = tuple(
         replace(profile, weights={**profile.weights, "quit": 0, "pile": 0, "borrow": 0}, hasty=0.0)
-        for profile in drawn.habits
+        for profile in scenario.habits
         if profile is not None
     )
     report = run(
         replace(
-            drawn,
+            scenario,
             kinds=(),
             weather=NetworkConditions(),
             forced=(),
             broken=(),
             habits=habits,
-            config=replace(drawn.config, **usual),
+            config=replace(scenario.config, **usual),
         )
     )
     assert not report.violations, "\n" + report.story()
@@ -410,11 +410,11 @@ def test_one_seed_in_eight_encodes_its_frames() -> None:
 
 def test_disks_are_wiped_only_if_w_is_at_least_two() -> None:
     for seed in range(300):
-        drawn = draw(seed)
-        if "wipe" in drawn.kinds:
-            copies = min(drawn.config.n, drawn.nodes)
+        scenario = draw(seed)
+        if "wipe" in scenario.kinds:
+            copies = min(scenario.config.n, scenario.nodes)
             assert copies >= 2
-            assert (drawn.config.w or copies // 2 + 1) >= 2
+            assert (scenario.config.w or copies // 2 + 1) >= 2
 
 
 def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:

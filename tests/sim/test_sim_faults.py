@@ -108,17 +108,17 @@ class Ring:
 
 @cache
 def of_one_kind(kind: str, seed: int) -> Report:
-    drawn = short(seed)
+    scenario = short(seed)
     durability = "interval" if kind == "power" else "fsync"
     return run(
         replace(
-            drawn,
+            scenario,
             kinds=(kind,),
             every_ms=150,
             longest_ms=600,
             nodes=5,
             load_ms=2_000,
-            config=replace(drawn.config, n=3, r=0, w=0),
+            config=replace(scenario.config, n=3, r=0, w=0),
             durability=durability,
             interval_ms=200,
             weather=NetworkConditions(),
@@ -147,9 +147,9 @@ def test_schedule_contains_exactly_the_known_fault_kinds() -> None:
 
 def test_scenario_can_list_its_faults_explicitly() -> None:
     given = (Fault(50, "kill", "n1", 100), Fault(70, "split", "n2", 100, (("n1",), ("n2", "n3"))))
-    drawn = replace(short(2), faults=given, singly=False, broken=(), core_ms=0)
-    assert faults_of(drawn) == given
-    marks = run(drawn).marks
+    scenario = replace(short(2), faults=given, singly=False, broken=(), core_ms=0)
+    assert faults_of(scenario) == given
+    marks = run(scenario).marks
     assert {what: n for what, n in marks.items() if what.startswith("fault ")} == {
         "fault kill": 1,
         "fault split": 1,
@@ -610,12 +610,12 @@ def with_forced(name: str) -> dict[str, int]:
     """Return the marks of a few runs that force this branch as often as allowed."""
     point, marks = force.POINTS[name], {}
     for seed in (1, 2, 3):
-        drawn = short(seed)
+        scenario = short(seed)
         report = run(
             replace(
-                drawn,
+                scenario,
                 nodes=5,
-                config=replace(drawn.config, n=3, r=0, w=0),
+                config=replace(scenario.config, n=3, r=0, w=0),
                 forced=((name, point.chance),),
                 singly=False,
                 load_ms=2_000,
@@ -650,11 +650,11 @@ def test_forced_branches_are_restored_after_a_run() -> None:
 
 
 def test_forcing_probabilities_cover_all_points_within_their_limits() -> None:
-    drawn = [dict(force.draw_chances(random.Random(seed))) for seed in range(60)]
-    assert {name for chances in drawn for name in chances} == set(force.POINTS)
+    scenario = [dict(force.draw_chances(random.Random(seed))) for seed in range(60)]
+    assert {name for chances in scenario for name in chances} == set(force.POINTS)
     assert all(
         0 < chance <= force.POINTS[name].chance
-        for chances in drawn
+        for chances in scenario
         for name, chance in chances.items()
     )
 
@@ -663,11 +663,11 @@ def test_forcing_probabilities_cover_all_points_within_their_limits() -> None:
 
 
 def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
-    drawn = short(1)
-    profile = drawn.habits[0]
+    scenario = short(1)
+    profile = scenario.habits[0]
     assert profile is not None
     return replace(
-        drawn,
+        scenario,
         nodes=nodes,
         broken=broken,
         core_ms=500,
@@ -690,23 +690,23 @@ def test_healthy_nodes_converge_and_serve_with_a_permanently_broken_host(how: st
 
 def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HintDelivery, "run", lambda self, now_ms, slowed=1.0: None)
-    drawn = replace(
+    scenario = replace(
         with_broken(("n1", "dead")), seed=2, kinds=("kill",), every_ms=200, longest_ms=500
     )
-    violations = [violation for violation in run(drawn).violations if violation.number == "I9"]
+    violations = [violation for violation in run(scenario).violations if violation.number == "I9"]
     assert any("the core of" in violation.text for violation in violations)
 
 
 def test_permanent_failures_leave_every_partition_enough_replicas() -> None:
     cluster = Ring(nodes=3)
-    drawn = with_broken(("n1", "dead"), ("n2", "dead"), nodes=3)
-    endure = Endure(drawn, cluster.world)
+    scenario = with_broken(("n1", "dead"), ("n2", "dead"), nodes=3)
+    endure = Endure(scenario, cluster.world)
     endure.begin()
     assert list(endure.how) == ["n1"]
     cluster = Ring(nodes=3)
     cluster.world.wipe("n2")
     cluster.world.start("n2")
-    endure = Endure(drawn, cluster.world)
+    endure = Endure(scenario, cluster.world)
     endure.begin()
     assert endure.core == ["n1", "n3"] or not endure.how, "n2 does not count toward reads yet"
 
@@ -722,11 +722,11 @@ def test_scenario_depends_only_on_its_seed_and_profile(profile: str) -> None:
 
 
 def test_default_profile_runs_long_enough_and_covers_all_faults_and_extremes() -> None:
-    drawn = [PROFILES["default"](seed) for seed in range(400)]
-    assert all(one.load_ms >= 20_000 for one in drawn)
-    assert {one.nodes for one in drawn} == {3, 4, 5, 6, 7}
-    assert {kind for one in drawn for kind in one.kinds} == set(KINDS)
-    assert {how for one in drawn for _, how in one.broken} == {
+    scenario = [PROFILES["default"](seed) for seed in range(400)]
+    assert all(one.load_ms >= 20_000 for one in scenario)
+    assert {one.nodes for one in scenario} == {3, 4, 5, 6, 7}
+    assert {kind for one in scenario for kind in one.kinds} == set(KINDS)
+    assert {how for one in scenario for _, how in one.broken} == {
         "dead",
         "paused",
         "deaf",
@@ -734,15 +734,15 @@ def test_default_profile_runs_long_enough_and_covers_all_faults_and_extremes() -
         "flapping",
     }
     for name, values in EXTREMES.items():
-        assert {getattr(one.config, name) for one in drawn} >= set(values), name
+        assert {getattr(one.config, name) for one in scenario} >= set(values), name
 
 
 def test_data_loss_faults_require_w_of_at_least_two() -> None:
     for seed in range(300):
-        drawn = PROFILES["default"](seed)
-        if set(drawn.kinds) & set(LOSSES):
-            assert drawn.copies >= 2
-            assert drawn.w >= 2
+        scenario = PROFILES["default"](seed)
+        if set(scenario.kinds) & set(LOSSES):
+            assert scenario.copies >= 2
+            assert scenario.w >= 2
 
 
 def test_every_kind_of_fault_can_be_described_in_a_timeline() -> None:

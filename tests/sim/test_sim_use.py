@@ -67,8 +67,8 @@ def performed(job: Job) -> Outcome:
 
 
 def a_regression(**changes: Any) -> Regression:
-    drawn = replace(short(4), faults=faults_of(short(4)))
-    first = Regression("I1", "A put was lost.", "seed 4 at commit 1234", "2025-01-31", drawn)
+    scenario = replace(short(4), faults=faults_of(short(4)))
+    first = Regression("I1", "A put was lost.", "seed 4 at commit 1234", "2025-01-31", scenario)
     return replace(first, **changes)
 
 
@@ -131,11 +131,11 @@ def shrunk(shrinker: Shrinker, run_trial: Callable[[Draw], Trial], tries: int = 
     return shrinker.best
 
 
-def weigh(drawn: Draw) -> int:
+def weigh(scenario: Draw) -> int:
     """Return a fake event count that grows with the size of the scenario."""
-    clients = [profile for profile in drawn.habits if profile is not None]
+    clients = [profile for profile in scenario.habits if profile is not None]
     acts = sum(profile.acts or 200 for profile in clients)
-    return drawn.nodes * drawn.load_ms + acts + len(drawn.faults or faults_of(drawn))
+    return scenario.nodes * scenario.load_ms + acts + len(scenario.faults or faults_of(scenario))
 
 
 def a_large_draw() -> Draw:
@@ -146,8 +146,8 @@ def a_large_draw() -> Draw:
 
 
 def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
-    drawn = a_large_draw()
-    guilty = faults_of(drawn)[4]
+    scenario = a_large_draw()
+    guilty = faults_of(scenario)[4]
 
     def run_trial(candidate: Draw) -> Trial:
         breaks = (
@@ -158,8 +158,8 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
         )
         return Trial(("I3",) if breaks else (), weigh(candidate))
 
-    first = replace(drawn, faults=faults_of(drawn))
-    best = shrunk(Shrinker(drawn, "I3", Trial(("I3",), weigh(first))), run_trial)
+    first = replace(scenario, faults=faults_of(scenario))
+    best = shrunk(Shrinker(scenario, "I3", Trial(("I3",), weigh(first))), run_trial)
     assert [i for i, profile in enumerate(best.habits) if profile is not None] == [2]
     assert [fault.kind for fault in best.faults or ()] == [guilty.kind]
     assert 700 <= best.load_ms < 800
@@ -171,13 +171,13 @@ def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
 
 
 def test_shrinking_rejects_candidates_that_violate_another_invariant() -> None:
-    drawn = short(4)
+    scenario = short(4)
 
     def run_trial(candidate: Draw) -> Trial:
         return Trial(("I9",), 1)
 
-    shrinker = Shrinker(drawn, "I1", Trial(("I1",), 100))
-    assert shrunk(shrinker, run_trial) == drawn
+    shrinker = Shrinker(scenario, "I1", Trial(("I1",), 100))
+    assert shrunk(shrinker, run_trial) == scenario
     assert shrinker.tried > 20
 
 
@@ -185,8 +185,8 @@ def test_shrinking_stopped_early_keeps_its_progress() -> None:
     def run_trial(candidate: Draw) -> Trial:
         return Trial(("I1",), weigh(candidate))
 
-    drawn = a_large_draw()
-    shrinker = Shrinker(drawn, "I1", Trial(("I1",), weigh(drawn)))
+    scenario = a_large_draw()
+    shrinker = Shrinker(scenario, "I1", Trial(("I1",), weigh(scenario)))
     shrunk(shrinker, run_trial, tries=4)
     assert 0 < shrinker.share < 0.9
 
@@ -196,9 +196,9 @@ def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -
         outcome = performed(Job(1, bug=BUG, draw=candidate, story=False))
         return Trial(tuple(outcome.numbers), outcome.events, outcome.broke_ms)
 
-    drawn = short(54)
-    first = run_trial(drawn)
-    shrinker = Shrinker(drawn, first.numbers[0], first)
+    scenario = short(54)
+    first = run_trial(scenario)
+    shrinker = Shrinker(scenario, first.numbers[0], first)
     best = shrunk(shrinker, run_trial, tries=150)
     assert shrinker.share <= 0.1
     again = performed(Job(1, bug=BUG, draw=best))
@@ -300,8 +300,8 @@ def outcomes(pool: WorkerPool, *jobs: Job) -> dict[int, Outcome]:
 
 
 def quick(seed: int, **how: Any) -> Job:
-    drawn = short(seed)
-    return Job(seed, draw=replace(drawn, load_ms=300, kinds=()), **how)
+    scenario = short(seed)
+    return Job(seed, draw=replace(scenario, load_ms=300, kinds=()), **how)
 
 
 @pytest.mark.net

@@ -215,7 +215,7 @@ def test_bug_with_its_own_profile_overrides_the_requested_profile() -> None:
     assert bugs.BUGS["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
     job = BugSearch(["one-step-flip"], profile="short").next_job()
     assert job is not None
-    assert job.drawn() == bug.draw(0)
+    assert job.scenario() == bug.draw(0)
 
 
 def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -284,8 +284,8 @@ def _twice(job: Job, twice: bool, **more: Any) -> Job:
     return replace(job, twice=twice, **more)
 
 
-def _as_job(job: Job, drawn: Draw, number: str, story: bool = False) -> Job:
-    return _twice(job, number == "I16", seed=drawn.seed, draw=drawn, story=story)
+def _as_job(job: Job, scenario: Draw, number: str, story: bool = False) -> Job:
+    return _twice(job, number == "I16", seed=scenario.seed, draw=scenario, story=story)
 
 
 def _cannot_shrink(shell: Shell, job: Job, first: Outcome) -> int:

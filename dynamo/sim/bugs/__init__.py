@@ -79,22 +79,22 @@ def search(
 ) -> Detection | None:
     """Run seeds with the bug injected until one detects it. Return None if none does."""
     for seed in range(start, start + seeds_max):
-        drawn = bug.draw(seed, profile)
-        number, text = run_with_bug(bug, drawn)
+        scenario = bug.draw(seed, profile)
+        number, text = run_with_bug(bug, scenario)
         # A seed that also fails without the bug proves nothing.
-        if bug.explains(number, text) and not run(drawn, brief=True).violations:
+        if bug.explains(number, text) and not run(scenario, brief=True).violations:
             return Detection(seed - start + 1, number, seed, text)
     return None
 
 
-def run_with_bug(bug: InjectedBug, drawn: Draw) -> tuple[str, str]:
+def run_with_bug(bug: InjectedBug, scenario: Draw) -> tuple[str, str]:
     """Run a scenario with the bug injected, and return its first violation and report."""
     with bug.injected():
-        report = run(drawn, brief=True, tracing=bug.twice)
+        report = run(scenario, brief=True, tracing=bug.twice)
         if report.violations:
             first = report.violations[0]
             return first.number, str(first)
-        if bug.twice and (differs := _differs(report, run(drawn))):
+        if bug.twice and (differs := _differs(report, run(scenario))):
             return "I16", differs
     return "", ""
 

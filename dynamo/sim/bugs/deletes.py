@@ -18,10 +18,10 @@ from dynamo.sim.runs.profiles import Draw, deletes, returns
 bug = BugRegistry("deletes")
 
 
-def long_outages(drawn: Draw) -> Draw:
+def long_outages(scenario: Draw) -> Draw:
     """Nodes take turns being down for longer than tombstone collection takes."""
     return replace(
-        deletes(drawn.seed),
+        deletes(scenario.seed),
         kinds=("kill", "isolate"),
         every_ms=500,
         longest_ms=3_000,
@@ -30,36 +30,36 @@ def long_outages(drawn: Draw) -> Draw:
     )
 
 
-def disk_rollbacks(drawn: Draw) -> Draw:
+def disk_rollbacks(scenario: Draw) -> Draw:
     """Disks are rolled back to before a tombstone collection."""
-    drawn = deletes(drawn.seed)
+    scenario = deletes(scenario.seed)
     return replace(
-        drawn,
+        scenario,
         kinds=("torn",),
         every_ms=300,
         longest_ms=3_000,
         load_ms=8_000,
         broken=(),
         singly=False,
-        config=replace(drawn.config, timeout_ms_max=150, background_timeout_ms=150),
+        config=replace(scenario.config, timeout_ms_max=150, background_timeout_ms=150),
     )
 
 
-def removed_node_returns(drawn: Draw) -> Draw:
+def removed_node_returns(scenario: Draw) -> Draw:
     """A node that was cut off is removed, and comes back."""
-    return replace(returns(drawn.seed), kinds=())
+    return replace(returns(scenario.seed), kinds=())
 
 
-def clients_with(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
+def clients_with(scenario: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
     """Change the profile of every client except the loner."""
-    return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
+    return tuple(x if x is None or x.loner else replace(x, **how) for x in scenario.habits)
 
 
-def with_old_contexts(drawn: Draw) -> Draw:
+def with_old_contexts(scenario: Draw) -> Draw:
     """One node coordinates all requests, and clients write with stale contexts."""
-    drawn = deletes(drawn.seed)
-    clients = clients_with(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
-    return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=clients)
+    scenario = deletes(scenario.seed)
+    clients = clients_with(scenario, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
+    return replace(scenario, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=clients)
 
 
 @bug("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", trigger=long_outages)

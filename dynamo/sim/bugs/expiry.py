@@ -37,10 +37,10 @@ LAGGING = scenario_with(
 )
 
 
-def one_node_stops(drawn: Draw) -> Draw:
+def one_node_stops(scenario: Draw) -> Draw:
     """A node is killed after the first keys have been purged."""
-    drawn = scenario_with(weights={"cycle": 1}, lanes=16, **SHORT_DEADLINES)(drawn)
-    return replace(drawn, faults=(Fault(1_000 + 50 * (drawn.seed % 8), "kill", "n5", 2_000),))
+    scenario = scenario_with(weights={"cycle": 1}, lanes=16, **SHORT_DEADLINES)(scenario)
+    return replace(scenario, faults=(Fault(1_000 + 50 * (scenario.seed % 8), "kill", "n5", 2_000),))
 
 
 @bug("I20: a permanent key stays permanent", "I20", trigger=REWRITING)

@@ -121,9 +121,9 @@ def scenario_with(
         "weather": NetworkConditions(jitter_ms=2),
     }  # fmt: skip
 
-    def trigger(drawn: Draw) -> Draw:
+    def trigger(scenario: Draw) -> Draw:
         tailored = replace(
-            drawn,
+            scenario,
             nodes=nodes,
             config=config,
             habits=(*many, loner),
@@ -139,9 +139,9 @@ def scenario_with(
     return trigger
 
 
-def _after_restart(drawn: Draw) -> Draw:
+def _after_restart(scenario: Draw) -> Draw:
     """Restart all processes once, because new stores abstain from votes for seconds (V7)."""
-    return replace(drawn, faults=(Fault(SETTLED_MS, "blackout", "n1", 1), *faults_of(drawn)))
+    return replace(scenario, faults=(Fault(SETTLED_MS, "blackout", "n1", 1), *faults_of(scenario)))
 
 
 def _overlapping(config: Config, copies: int) -> Levels:
@@ -150,18 +150,18 @@ def _overlapping(config: Config, copies: int) -> Levels:
     return Levels(r=copies - w + 1, w=w, pr=copies - w + 1, pw=w)
 
 
-def _reweight_steps(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
+def _reweight_steps(scenario: Draw, every_ms: int) -> tuple[Step, ...]:
     """Pairs of operators change weights and change them back, through different nodes."""
-    rng = random.Random(f"{drawn.seed}/restless")
+    rng = random.Random(f"{scenario.seed}/restless")
     return tuple(
         Step(
             at_ms + rng.choice((0, 30)),
             "reweight",
-            (rng.choice(drawn.names),),
-            rng.randrange(drawn.nodes),
+            (rng.choice(scenario.names),),
+            rng.randrange(scenario.nodes),
             rng.choice(WEIGHTS_MAX),
         )
-        for at_ms in range(100, drawn.load_ms - 300, every_ms)
+        for at_ms in range(100, scenario.load_ms - 300, every_ms)
         for _ in range(2)
     )
 

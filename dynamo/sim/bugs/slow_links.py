@@ -14,8 +14,8 @@ from dynamo.sim.runs.profiles import Draw, wan
 bug = BugRegistry("wan")
 
 
-def _distant(drawn: Draw) -> Draw:
-    return wan(drawn.seed)
+def _distant(scenario: Draw) -> Draw:
+    return wan(scenario.seed)
 
 
 @bug("I9: a slow link is not a failure", "I9", trigger=_distant)

@@ -52,7 +52,7 @@ def perform(job: Job) -> Outcome:
     """Run a job in this process."""
     began_s = time.process_time()
     with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
-        report = run(job.drawn(), tracing=job.digest or job.twice, brief=job.brief)
+        report = run(job.scenario(), tracing=job.digest or job.twice, brief=job.brief)
         cpu_s = time.process_time() - began_s
         failed = bool(report.violations)
         return Outcome(
@@ -289,13 +289,13 @@ class WorkerPool:
 
 
 def _failed(job: Job, failure: str, story: str) -> Outcome:
-    drawn = job.drawn()
+    scenario = job.scenario()
     return Outcome(
         job.seed,
         failure,
-        nodes=drawn.nodes,
-        draw=drawn.story(),
-        story=f"{drawn.story()}\n{story}",
+        nodes=scenario.nodes,
+        draw=scenario.story(),
+        story=f"{scenario.story()}\n{story}",
         profile=job.profile,
         bug=job.bug,
     )

@@ -31,7 +31,7 @@ class Job:
     digest: bool = True  # hash all events; a campaign needs this only for the runs it compares
     brief: bool = False  # stop at the first violation, which is enough to detect a bug
 
-    def drawn(self) -> Draw:
+    def scenario(self) -> Draw:
         return PROFILES[self.profile](self.seed) if self.draw is None else self.draw
 
 

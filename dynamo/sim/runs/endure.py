@@ -40,8 +40,8 @@ ACTS = 8  # actions sent to each node of the core
 class Endure:
     """Breaks some hosts for the liveness phase and checks the others."""
 
-    def __init__(self, drawn: Draw, world: World) -> None:
-        self._drawn = drawn
+    def __init__(self, scenario: Draw, world: World) -> None:
+        self._scenario = scenario
         self._world = world
         self._over = False
         self.how: dict[str, str] = {}  # the hosts that stay broken
@@ -59,7 +59,7 @@ class Endure:
                 host.disk.stepping = True  # the node reads, and finds any corruption
                 host.node.scrub.read_all()  # which hosts can be spared depends on known corruption
                 host.disk.stepping = False
-        for name, how in self._drawn.broken:
+        for name, how in self._scenario.broken:
             if name in self._world.hosts and self._can_spare(name):
                 self.how[name] = how
         for name, how in self.how.items():
@@ -146,7 +146,7 @@ class Endure:
         world.run_until(max(world.now_ms, world.thawed_ms + CLOCK_RECOVERY_MS))
         until_ms = world.now_ms + SERVE_MS
         keys = max(
-            (profile.keys for profile in self._drawn.habits if profile is not None), default=1
+            (profile.keys for profile in self._scenario.habits if profile is not None), default=1
         )
         askers = []
         for name in self.core:

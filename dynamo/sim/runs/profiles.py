@@ -148,8 +148,8 @@ class Draw:
             f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
             f"work_ms {self.work_ms}, {' '.join(odd)}",
             f"  disks {self.durability} {self.interval_ms or ''}".rstrip(),
-            f"  settings {_unusual(self.config)}",
-            f"  network {_unusual(self.weather)}",
+            f"  settings {_non_defaults(self.config)}",
+            f"  network {_non_defaults(self.weather)}",
         ]
         if any(self.drift):
             lines.append(f"  clock drift {self.drift} ppm")
@@ -162,7 +162,9 @@ class Draw:
             broken = ", ".join(f"{host} {how}" for host, how in self.broken)
             lines.append(f"  broken in the liveness phase: {broken}, for {self.core_ms} ms")
         lines += self._describe_faults()
-        lines += [f"  c{i} {_unusual(client)}" for i, client in enumerate(self.habits) if client]
+        lines += [
+            f"  c{i} {_non_defaults(client)}" for i, client in enumerate(self.habits) if client
+        ]
         return "\n".join(lines)
 
     def _describe_faults(self) -> list[str]:
@@ -188,7 +190,7 @@ def _describe_step(step: Step) -> str:
     return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}"
 
 
-def _unusual(thing: Any) -> str:
+def _non_defaults(thing: Any) -> str:
     """List the fields of a dataclass or named tuple that differ from their defaults."""
     if isinstance(thing, tuple):
         usual: dict[str, Any] = getattr(thing, "_field_defaults", {})
@@ -201,7 +203,7 @@ def _unusual(thing: Any) -> str:
         if isinstance(value, dict):
             parts += [f"{what} {share}" for what, share in value.items() if share]
         elif name not in usual or usual[name] != value:
-            shown = f"({_unusual(value)})" if hasattr(value, "_fields") else value
+            shown = f"({_non_defaults(value)})" if hasattr(value, "_fields") else value
             parts.append(f"{name} {shown}")
     return ", ".join(parts) or "defaults"
 
@@ -210,12 +212,12 @@ def short(seed: int) -> Draw:
     """A few seconds, for quick tests."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 3, 4, 5, 5, 6))
-    drawn = _drawn(seed, rng, nodes, "short")
+    scenario = _generate(seed, rng, nodes, "short")
     return replace(
-        drawn,
-        longest_ms=min(rng.choice((100, 500, 1_500, 4_000)), _longest_ms(drawn)),
+        scenario,
+        longest_ms=min(rng.choice((100, 500, 1_500, 4_000)), _longest_ms(scenario)),
         load_ms=rng.choice((2_000, 4_000, 6_000)),
-        core_ms=500 if drawn.broken else 0,
+        core_ms=500 if scenario.broken else 0,
     )
 
 
@@ -223,13 +225,13 @@ def default(seed: int) -> Draw:
     """The scenario for campaigns: long enough for faults to interact."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 3, 4, 5, 5, 5, 6, 7))
-    drawn = _drawn(seed, rng, nodes, "default")
+    scenario = _generate(seed, rng, nodes, "default")
     return replace(
-        drawn,
+        scenario,
         every_ms=rng.choice((200, 500, 1_000, 2_000)),
-        longest_ms=min(rng.choice((300, 1_000, 2_000, 5_000)), _longest_ms(drawn)),
+        longest_ms=min(rng.choice((300, 1_000, 2_000, 5_000)), _longest_ms(scenario)),
         load_ms=20_000,
-        core_ms=2_000 if drawn.broken else 0,
+        core_ms=2_000 if scenario.broken else 0,
     )
 
 
@@ -237,13 +239,13 @@ def calm(seed: int) -> Draw:
     """A scenario without faults, extreme settings or cancellations."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 4, 5))
-    drawn = _drawn(seed, rng, nodes, "calm")
+    scenario = _generate(seed, rng, nodes, "calm")
     patient = tuple(
         client and replace(client, hasty=0.0, weights={**client.weights, "pile": 0, "quit": 0})
-        for client in drawn.habits
+        for client in scenario.habits
     )
     return replace(
-        drawn,
+        scenario,
         kinds=(),
         weather=NetworkConditions(),
         forced=(),
@@ -256,18 +258,18 @@ def calm(seed: int) -> Draw:
 def conditions(seed: int) -> Draw:
     """Conditional writes and `delete_all`. Three seeds in four have crashes and network faults."""
     rng = random.Random(f"{seed}/conditions")
-    drawn = _drawn(seed, rng, rng.choice((3, 4, 5)), "conditions")
+    scenario = _generate(seed, rng, rng.choice((3, 4, 5)), "conditions")
     faulty = seed % 4 != 0
     clients = tuple(
         ClientProfile({"race": 5, "clear": 1}, timeout_ms=rng.choice((150, 400)), sloppy=sloppy)
         for sloppy in (True, True, False)
     )
     return replace(
-        drawn,
-        config=replace(drawn.config, n=3, r=0, w=0, partitions=4),
+        scenario,
+        config=replace(scenario.config, n=3, r=0, w=0, partitions=4),
         habits=clients,
         kinds=BESIDE_CLONES if faulty else (),
-        weather=drawn.weather if faulty else NetworkConditions(),
+        weather=scenario.weather if faulty else NetworkConditions(),
         durability="fsync",
         singly=False,
         forced=(),
@@ -281,11 +283,11 @@ def membership(seed: int) -> Draw:
     """A changing ring. Disks lose data only when their machines are abandoned."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 4, 5, 5, 6))
-    drawn = _drawn(seed, rng, nodes, "membership")
+    scenario = _generate(seed, rng, nodes, "membership")
     n = rng.choice((2, 3, 3, 3, 3, 4))
     r, w = rng.choice(((0, 0), (0, 0), (0, 0), (1, n), (n, 1)))
     config = replace(
-        drawn.config,
+        scenario.config,
         n=n,
         r=r,
         w=w,
@@ -295,9 +297,9 @@ def membership(seed: int) -> Draw:
         transfer_bytes_per_s=rng.choice((20_000, 1 << 25)),
     )
     load_ms = rng.choice((6_000, 10_000, 15_000))
-    steps = growth.Growth(rng, drawn.names, load_ms, n).draw()
+    steps = growth.Growth(rng, scenario.names, load_ms, n).draw()
     return replace(
-        drawn,
+        scenario,
         config=config,
         kinds=growth.kinds(rng),
         steps=steps,
@@ -325,29 +327,29 @@ def deletes(seed: int) -> Draw:
     """
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 3, 4, 5, 5, 6))
-    drawn = _drawn(seed, rng, nodes, "deletes")
-    config = replace(_brief(rng, drawn.config), partitions=rng.choice((1, 2, 4, 8)))
+    scenario = _generate(seed, rng, nodes, "deletes")
+    config = replace(_short_deadlines(rng, scenario.config), partitions=rng.choice((1, 2, 4, 8)))
     return replace(
-        drawn,
+        scenario,
         config=config,
         load_ms=rng.choice((5_000, 8_000, 12_000)),
         every_ms=rng.choice((200, 500, 1_000, 2_000)),
-        longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(drawn)),
-        core_ms=1_000 if drawn.broken else 0,
-        habits=tuple(client and _deleting(rng, client) for client in drawn.habits),
-        forced=drawn.forced + force.draw_chances(rng, force.OF_PURGES),
+        longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(scenario)),
+        core_ms=1_000 if scenario.broken else 0,
+        habits=tuple(client and _deleting(rng, client) for client in scenario.habits),
+        forced=scenario.forced + force.draw_chances(rng, force.OF_PURGES),
     )
 
 
 def turnover(seed: int) -> Draw:
     """A ring that changes while keys are deleted, collected and written again."""
-    drawn, rng = membership(seed), random.Random(f"{seed}/turnover")
+    scenario, rng = membership(seed), random.Random(f"{seed}/turnover")
     return replace(
-        drawn,
+        scenario,
         profile="turnover",
-        config=_brief(rng, drawn.config),
+        config=_short_deadlines(rng, scenario.config),
         forced=force.draw_chances(rng, force.OF_TREES, 0.5),
-        habits=tuple(client and _deleting(rng, client) for client in drawn.habits),
+        habits=tuple(client and _deleting(rng, client) for client in scenario.habits),
     )
 
 
@@ -356,18 +358,18 @@ def returns(seed: int) -> Draw:
 
     They have writes that exist nowhere else, and keys that were deleted and purged meanwhile.
     """
-    drawn, rng = turnover(seed), random.Random(f"{seed}/returns")
+    scenario, rng = turnover(seed), random.Random(f"{seed}/returns")
     cut = (rng.choice([f"n{number}" for number in range(1, 6)]),)
     steps = (Step(rng.randrange(500, 2_000), "expel", cut),)
-    config = replace(drawn.config, n=3, r=0, w=rng.choice((0, 0, 1)))
+    config = replace(scenario.config, n=3, r=0, w=rng.choice((0, 0, 1)))
     return replace(
-        drawn,
+        scenario,
         profile="returns",
         nodes=5,
         config=config,
         steps=steps,
         load_ms=14_000,
-        kinds=rng.choice(((), drawn.kinds)),
+        kinds=rng.choice(((), scenario.kinds)),
         drift=(),
         broken=(),
     )
@@ -378,24 +380,26 @@ GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
 
 def groups(seed: int) -> Draw:
     """Ordered groups and watch. Even seeds have every kind of fault; odd seeds change the ring."""
-    drawn, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
+    scenario, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
     load_ms = 3_000
     client = ClientProfile(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
-    careful = replace(client, levels=strict(drawn.config, drawn.copies))
-    if rng.random() < 0.4 and not drawn.singly:  # replicas often differ when they are listed
-        lagging = dict(drawn.forced) | {"copies lost": 0.25, "repair lost": 0.7}
-        config = replace(drawn.config, replica_timeout_ms=400, exchange_ms=1_000)
-        drawn = replace(drawn, forced=tuple(lagging.items()), config=config)
+    careful = replace(client, levels=strict(scenario.config, scenario.copies))
+    if rng.random() < 0.4 and not scenario.singly:  # replicas often differ when they are listed
+        lagging = dict(scenario.forced) | {"copies lost": 0.25, "repair lost": 0.7}
+        config = replace(scenario.config, replica_timeout_ms=400, exchange_ms=1_000)
+        scenario = replace(scenario, forced=tuple(lagging.items()), config=config)
     return replace(
-        drawn,
+        scenario,
         profile="groups",
         watchers=3,
-        config=replace(drawn.config, partitions=min(drawn.config.partitions, 4)),
+        config=replace(scenario.config, partitions=min(scenario.config.partitions, 4)),
         habits=(careful, careful, client),
-        steps=tuple(x._replace(at_ms=x.at_ms * load_ms // drawn.load_ms) for x in drawn.steps),
+        steps=tuple(
+            x._replace(at_ms=x.at_ms * load_ms // scenario.load_ms) for x in scenario.steps
+        ),
         load_ms=load_ms,
         every_ms=rng.choice((100, 300, 600)),
-        longest_ms=min(drawn.longest_ms, 1_000),
+        longest_ms=min(scenario.longest_ms, 1_000),
         broken=(),
         core_ms=0,
     )
@@ -403,12 +407,14 @@ def groups(seed: int) -> Draw:
 
 def expiry(seed: int) -> Draw:
     """Expiring keys and purges. Three seeds in four have crashes and network faults."""
-    drawn, rng = conditions(seed), random.Random(f"{seed}/expiry")
+    scenario, rng = conditions(seed), random.Random(f"{seed}/expiry")
     client = ClientProfile({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
     return replace(
-        drawn,
+        scenario,
         profile="expiry",
-        config=replace(_brief(rng, drawn.config), timeout_ms_max=rng.choice((150, 300))),
+        config=replace(
+            _short_deadlines(rng, scenario.config), timeout_ms_max=rng.choice((150, 300))
+        ),
         habits=(client, replace(client, wandering=True, mixed=True), replace(client, via="n1")),
         every_ms=rng.choice((500, 1_500, 3_000)),  # a purge needs a second without faults
         forced=force.draw_chances(rng, force.OF_PURGES),
@@ -416,7 +422,7 @@ def expiry(seed: int) -> Draw:
     )
 
 
-def _brief(rng: random.Random, config: Config) -> Config:
+def _short_deadlines(rng: random.Random, config: Config) -> Config:
     """Shorten the deadlines so that tombstones are purged within a second or two."""
     return replace(
         config,
@@ -439,12 +445,12 @@ def _deleting(rng: random.Random, client: ClientProfile) -> ClientProfile:
 
 def clones(seed: int) -> Draw:
     """Clones of nodes, combined with crashes and network faults."""
-    drawn, rng = short(seed), random.Random(f"{seed}/clones")
-    patience_ms = drawn.config.probe_timeout_ms + 200
-    config = replace(drawn.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
+    scenario, rng = short(seed), random.Random(f"{seed}/clones")
+    patience_ms = scenario.config.probe_timeout_ms + 200
+    config = replace(scenario.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
     late = NetworkConditions(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
     return replace(
-        drawn,
+        scenario,
         profile="clones",
         config=config,
         kinds=("clone", *rng.sample(BESIDE_CLONES, 3)),
@@ -466,7 +472,7 @@ def wan(seed: int) -> Draw:
     Faults end after six seconds, and the load continues until `HandoffChecker` has checked the
     ring.
     """
-    drawn, rng = short(seed), random.Random(f"{seed}/wan")
+    scenario, rng = short(seed), random.Random(f"{seed}/wan")
     config = Config(
         partitions=4,
         timeout_ms_max=3_000,
@@ -478,7 +484,7 @@ def wan(seed: int) -> Draw:
     weights = {"read": 1, "modify": 1, "blind": 1, "set": 4, "count": 2}
     client = ClientProfile(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
     return replace(
-        drawn,
+        scenario,
         profile="wan",
         nodes=rng.choice((3, 3, 4, 5)),  # three nodes have no fallback node
         config=config,
@@ -529,12 +535,12 @@ def draw(seed: int, profile: str = "default") -> Draw:
     return PROFILES[profile](seed)
 
 
-def _longest_ms(drawn: Draw) -> int:
+def _longest_ms(scenario: Draw) -> int:
     # Where retries are checked, no node stays down for longer than put ids are remembered.
-    return 1_500 if drawn.singly else NEVER_MS
+    return 1_500 if scenario.singly else NEVER_MS
 
 
-def _drawn(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
+def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     long = profile == "default"
     n = rng.choice((*(3,) * (10 if long else 6), 1, 2, 4, 5))
     config = _config(rng, nodes, n, long)

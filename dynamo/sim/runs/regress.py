@@ -58,9 +58,9 @@ class Regression:
         return not numbers if self.expected == CLEAN else self.expected in numbers
 
 
-def plain(drawn: Draw) -> dict[str, Any]:
+def plain(scenario: Draw) -> dict[str, Any]:
     """Convert a scenario to JSON types."""
-    data: dict[str, Any] = msgspec.to_builtins(drawn)
+    data: dict[str, Any] = msgspec.to_builtins(scenario)
     return data
 
 

@@ -3,7 +3,7 @@
 A failing seed has hundreds of thousands of events, of which only a few matter. `Shrinker` proposes
 simpler scenarios, receives each result, and keeps those that still fail:
 
-    shrinker = Shrinker(drawn, "I1", first)
+    shrinker = Shrinker(scenario, "I1", first)
     steps = shrinker.steps()
     candidate = next(steps)
     while ...:                             # until StopIteration, or until time is up
@@ -52,9 +52,9 @@ class Trial(NamedTuple):
 class Shrinker:
     """Shrinks a scenario. `best` is the smallest so far that violates invariant `number`."""
 
-    def __init__(self, drawn: Draw, number: str, first: Trial) -> None:
+    def __init__(self, scenario: Draw, number: str, first: Trial) -> None:
         self.number = number
-        self.original = self.best = drawn
+        self.original = self.best = scenario
         self.first = self.trial = first
         self.what = ""  # the current reduction, for progress output
         self.tried = 0
@@ -95,14 +95,14 @@ class Shrinker:
         `slack` allows for reductions that make a scenario simpler but not shorter.
         """
         for chance in range(chances):
-            drawn = replace(candidate, seed=candidate.seed + chance * FURTHER)
-            if (key := _key(drawn)) in self._seen:
+            scenario = replace(candidate, seed=candidate.seed + chance * FURTHER)
+            if (key := _key(scenario)) in self._seen:
                 continue
             self._seen[key] = None
             self.tried += 1
-            trial = yield drawn
+            trial = yield scenario
             if self.number in trial.numbers and trial.events <= self.trial.events * slack:
-                self.best, self.trial = drawn, trial
+                self.best, self.trial = scenario, trial
                 return True
         return False
 
@@ -327,6 +327,6 @@ def _below(top: int) -> Iterator[int]:
         yield top - 1
 
 
-def _key(drawn: Draw) -> str:
+def _key(scenario: Draw) -> str:
     """Return a scenario as text, to detect repeats. The profile name does not affect the run."""
-    return repr({**plain(drawn), "profile": ""})
+    return repr({**plain(scenario), "profile": ""})

@@ -83,37 +83,37 @@ def run(
 
     `tracing` computes the digest. `brief` stops at the first violation.
     """
-    drawn = draw(what) if isinstance(what, int) else what
-    seed = drawn.seed
-    oracle = Oracle(drawn.cuts, brief)
-    network = Network(random.Random(f"{seed}/network"), drawn.weather)
+    scenario = draw(what) if isinstance(what, int) else what
+    seed = scenario.seed
+    oracle = Oracle(scenario.cuts, brief)
+    network = Network(random.Random(f"{seed}/network"), scenario.weather)
     world = World(
         seed,
-        drawn.names,
-        drawn.config,
+        scenario.names,
+        scenario.config,
         network,
         oracle,
-        encode=drawn.encode,
-        split=drawn.split,
-        notice_lost=drawn.notice_lost,
-        work_ms=drawn.work_ms,
-        durability=drawn.durability,
-        interval_ms=drawn.interval_ms,
-        drift=drawn.drift,
-        zones=drawn.zones,
+        encode=scenario.encode,
+        split=scenario.split,
+        notice_lost=scenario.notice_lost,
+        work_ms=scenario.work_ms,
+        durability=scenario.durability,
+        interval_ms=scenario.interval_ms,
+        drift=scenario.drift,
+        zones=scenario.zones,
     )
     world.logging, world.tracing = logging, tracing
-    world.buries = drawn.buries
-    if drawn.profile == "wan":
+    world.buries = scenario.buries
+    if scenario.profile == "wan":
         world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
     clients: list[Client] = []
-    with Recall(), Forced(world, drawn.forced) as forced:
+    with Recall(), Forced(world, scenario.forced) as forced:
         try:
-            observers = _load(drawn, world, forced, clients)
-            rested_ms = _rest(drawn, world)
+            observers = _load(scenario, world, forced, clients)
+            rested_ms = _rest(scenario, world)
             observers.judge()
-            verdict.check_all(world, lambda: _rest(drawn, world), drawn.rest_ms)
+            verdict.check_all(world, lambda: _rest(scenario, world), scenario.rest_ms)
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too
@@ -127,7 +127,7 @@ def run(
         for status, count in client.counts.items():
             ops[status] = ops.get(status, 0) + count
     return Report(
-        drawn,
+        scenario,
         world.digest,
         oracle.violations,
         oracle.retry_siblings,
@@ -141,53 +141,53 @@ def run(
     )
 
 
-def faults_of(drawn: Draw) -> tuple[Fault, ...]:
+def faults_of(scenario: Draw) -> tuple[Fault, ...]:
     """Return the scenario's faults, with times relative to the first operation."""
-    if drawn.faults is not None:
-        return drawn.faults
+    if scenario.faults is not None:
+        return scenario.faults
     return tuple(
         schedule(
-            random.Random(f"{drawn.seed}/faults"),
-            drawn.kinds,
-            drawn.names,
-            [f"c{i}" for i in range(len(drawn.habits))],
-            drawn.load_ms - drawn.core_ms,
-            drawn.every_ms,
-            drawn.longest_ms,
+            random.Random(f"{scenario.seed}/faults"),
+            scenario.kinds,
+            scenario.names,
+            [f"c{i}" for i in range(len(scenario.habits))],
+            scenario.load_ms - scenario.core_ms,
+            scenario.every_ms,
+            scenario.longest_ms,
         )
     )
 
 
-def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> Observers:
+def _load(scenario: Draw, world: World, forced: Forced, clients: list[Client]) -> Observers:
     """Run the clients through the fault and liveness phases, until all have finished."""
-    for name in drawn.names:
+    for name in scenario.names:
         world.start(name)
     world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
     for action, (bucket, properties) in BUCKETS.items():
-        if any(profile and action in profile.weights for profile in drawn.habits):
+        if any(profile and action in profile.weights for profile in scenario.habits):
             install(world, bucket, properties)
-    world.network.weather = drawn.weather
+    world.network.weather = scenario.weather
     began_ms = world.now_ms
-    until_ms = began_ms + drawn.load_ms
-    pace = Pace(began_ms, [x.pace_ms for x in drawn.habits if x and x.pace_ms] or [1])
-    for i, profile in enumerate(drawn.habits):
-        rng = random.Random(f"{drawn.seed}/client/{i}")
+    until_ms = began_ms + scenario.load_ms
+    pace = Pace(began_ms, [x.pace_ms for x in scenario.habits if x and x.pace_ms] or [1])
+    for i, profile in enumerate(scenario.habits):
+        rng = random.Random(f"{scenario.seed}/client/{i}")
         if profile is not None:
             client = Client(f"c{i}", profile, world, rng, until_ms)
             client.pace = pace
             clients.append(client)
             client.begin(began_ms + rng.randrange(50), choose)
-    observers = Observers(world, drawn.watchers, drawn.load_ms, drawn.faultless)
-    faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(drawn)]
-    nemesis = Nemesis(world, drawn.singly, faults, drawn.w)
-    changes = Changes(world, nemesis.limits, drawn.steps)
-    if drawn.broken:
-        world.run_until(until_ms - drawn.core_ms)
+    observers = Observers(world, scenario.watchers, scenario.load_ms, scenario.faultless)
+    faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
+    nemesis = Nemesis(world, scenario.singly, faults, scenario.w)
+    changes = Changes(world, nemesis.limits, scenario.steps)
+    if scenario.broken:
+        world.run_until(until_ms - scenario.core_ms)
         forced.stop()
         changes.stop()
         nemesis.stop()
-        _detector(drawn, world, until_ms)
+        _detector(scenario, world, until_ms)
     else:
         _drain(world, until_ms)
         forced.stop()
@@ -210,28 +210,30 @@ def _drain(world: World, until_ms: int) -> None:
             return
 
 
-def _detector(drawn: Draw, world: World, until_ms: int) -> None:
-    endure = Endure(drawn, world)
+def _detector(scenario: Draw, world: World, until_ms: int) -> None:
+    endure = Endure(scenario, world)
     alone = endure.begin()
     _drain(world, until_ms)
     if alone:
-        endure.agree(_patience_ms(drawn, world))
+        endure.agree(_patience_ms(scenario, world))
         endure.serve()
     endure.end()
 
 
-def _patience_ms(drawn: Draw, world: World) -> int:
+def _patience_ms(scenario: Draw, world: World) -> int:
     """Return the time that a healed ring may take to converge, including all repairs."""
     # Frames that are still delayed.
-    storm_ms = drawn.config.suspicion_ms + drawn.weather.straggle_ms
-    if "freeze" in drawn.kinds:
+    storm_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
+    if "freeze" in scenario.kinds:
         storm_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
-    if drawn.steps:  # a newly committed change must finish at its rate limit
-        storm_ms += 30_000 + 100 * drawn.config.partitions
+    if scenario.steps:  # a newly committed change must finish at its rate limit
+        storm_ms += 30_000 + 100 * scenario.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())
-        storm_ms += 1_000 * size * len(drawn.steps) // drawn.config.transfer_bytes_per_s
-    trips = len(world.oracle.keys()) // min(drawn.config.hint_batch, drawn.config.exchange_rows)
-    return drawn.rest_ms + storm_ms + trips * 20 * drawn.nodes
+        storm_ms += 1_000 * size * len(scenario.steps) // scenario.config.transfer_bytes_per_s
+    trips = len(world.oracle.keys()) // min(
+        scenario.config.hint_batch, scenario.config.exchange_rows
+    )
+    return scenario.rest_ms + storm_ms + trips * 20 * scenario.nodes
 
 
 def _hurried(world: World) -> list[Scrub]:
@@ -242,15 +244,15 @@ def _hurried(world: World) -> list[Scrub]:
     return scrubs
 
 
-def _rest(drawn: Draw, world: World) -> int:
+def _rest(scenario: Draw, world: World) -> int:
     """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
-    patience_ms = _patience_ms(drawn, world)
+    patience_ms = _patience_ms(scenario, world)
     scrubs = _hurried(world)
-    if drawn.weather.straggle:
+    if scenario.weather.straggle:
         # Frames from the fault phase are still in flight. Those from earlier boots can make peers
         # ignore a node that lost its disk and boot counter, for one suspicion timeout.
-        world.run_until(began_ms + drawn.weather.straggle_ms + drawn.config.suspicion_ms)
+        world.run_until(began_ms + scenario.weather.straggle_ms + scenario.config.suspicion_ms)
     while True:
         world.run_until(world.now_ms + 50)
         if world.clones.start_over():
