@@ -17,7 +17,7 @@ from dynamo.core.values import context, dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, LOSSY, RACES, scenario_with
 from dynamo.sim.clients import acts
-from dynamo.sim.clients.workload import Client
+from dynamo.sim.clients.workload import SimClient
 from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry()
@@ -103,7 +103,7 @@ def put_ids_shared_by_clients(patcher: Patcher) -> None:
 @bug("D5: a retry that is a new request", "I4", "I3", trigger=COORDINATOR_CRASHES)
 def retried_under_another_id(patcher: Patcher) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
-    real_message, real_note = Attempt.message, Client._note_attempt
+    real_message, real_note = Attempt.message, SimClient._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first attempt
 
     def message(self: Attempt, now_ms: int, version: int, timeout_ms_max: int) -> Any:
@@ -117,13 +117,13 @@ def retried_under_another_id(patcher: Patcher) -> None:
         finally:
             op.put_id = first
 
-    def note(self: Client, put: m.Put) -> None:
+    def note(self: SimClient, put: m.Put) -> None:
         put_id, uids = put.put_id, self.world.uids
         uids[put_id] = uids[put_id[:at] + b"\0" + put_id[at + 1 :]]
         real_note(self, put)
 
     patcher.set(Attempt, "message", message)
-    patcher.set(Client, "_note_attempt", note)
+    patcher.set(SimClient, "_note_attempt", note)
 
 
 # --- Validation and merging -----------------------------------------------------------------------

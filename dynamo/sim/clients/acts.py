@@ -50,26 +50,26 @@ from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.updates import count, fill, last, tag
-from dynamo.sim.clients.workload import BLANK, Client, Known, Lane, Put, strict
+from dynamo.sim.clients.workload import BLANK, KnownState, Lane, PutResult, SimClient, strict
 
 BUCKET = b"sim"
 SET_PREFIX = ring.full_key(BUCKET, b"set")
 BORROWED_MAX = 32
-GRAVES = 24  # keys that are deleted, left alone, and written again
+DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 CHANGES_MAX = 6
 SCANNED_PARTITIONS_MAX = (
     64  # a scan queries every replica of every partition; more would swamp the rest
 )
 
-Act = Callable[[Client], Lane]
+Action = Callable[[SimClient], Lane]
 
 
 def full(name: str) -> bytes:
     return ring.full_key(BUCKET, name.encode())
 
 
-def shared(client: Client) -> bytes:
+def shared(client: SimClient) -> bytes:
     """Return a key that other clients also use, or the loner's private key."""
     profile, rng = client.habit, client.rng
     if profile.loner:
@@ -79,19 +79,19 @@ def shared(client: Client) -> bytes:
     return full(f"k{rng.randrange(profile.keys)}")
 
 
-def read(client: Client) -> Lane:
+def read(client: SimClient) -> Lane:
     key = shared(client)
     known = yield from client.get(key)
     if known is not None and not client.habit.loner and client.rng.random() < 0.2:
-        lend(client, key)
+        share_context(client, key)
 
 
-def modify(client: Client) -> Lane:
+def modify(client: SimClient) -> Lane:
     key = shared(client)
     kept = client.kept(key)
     if kept and client.rng.random() < client.habit.stale:
         client.world.mark("stale context used")
-        known: Known | None = kept[client.rng.randrange(len(kept))]
+        known: KnownState | None = kept[client.rng.randrange(len(kept))]
     else:
         known = yield from client.get(key)
     if known is None:
@@ -102,15 +102,15 @@ def modify(client: Client) -> Lane:
         yield from client.put(key, known)
 
 
-def blind(client: Client) -> Lane:
+def blind(client: SimClient) -> Lane:
     yield from client.put(shared(client), BLANK, m.BLIND)
 
 
-def auto(client: Client) -> Lane:
+def auto(client: SimClient) -> Lane:
     yield from client.replace(shared(client), client.rng.random() < 0.1)
 
 
-def save(client: Client) -> Lane:
+def save(client: SimClient) -> Lane:
     key = shared(client)
     known = yield from client.get(key)
     for _ in range(client.rng.randrange(2, 6)):
@@ -121,7 +121,7 @@ def save(client: Client) -> Lane:
     client.world.mark("saved again and again")
 
 
-def change(client: Client) -> Lane:
+def change(client: SimClient) -> Lane:
     key = shared(client)
     known = yield from client.get(key)
     for _ in range(CHANGES_MAX):
@@ -134,20 +134,20 @@ def change(client: Client) -> Lane:
         known = put.known
 
 
-def remove(client: Client) -> Lane:
+def remove(client: SimClient) -> Lane:
     key = shared(client)
     known = yield from client.get(key)
     if known is not None:
         yield from client.put(key, known, delete=True)
 
 
-def cold(client: Client) -> Lane:
+def cold(client: SimClient) -> Lane:
     yield from client.put(
         full(f"cold-{client.name}-{client.rng.randrange(1 << 30)}"), BLANK, m.BLIND
     )
 
 
-def churn(client: Client) -> Lane:
+def churn(client: SimClient) -> Lane:
     key = full(f"churn{client.rng.randrange(2)}")
     known = yield from client.get(key)
     for delete in (False, True, False) if client.rng.random() < 0.5 else (True,):
@@ -159,8 +159,8 @@ def churn(client: Client) -> Lane:
         known = put.known
 
 
-def exhume(client: Client) -> Lane:
-    key = full(f"grave{client.rng.randrange(GRAVES)}")
+def rewrite_deleted(client: SimClient) -> Lane:
+    key = full(f"grave{client.rng.randrange(DELETED_KEYS)}")
     known = yield from client.get(key)
     if known is None:
         return
@@ -184,7 +184,7 @@ def exhume(client: Client) -> Lane:
         yield from client.put(key, known)
 
 
-def pile(client: Client) -> Lane:
+def add_sibling(client: SimClient) -> Lane:
     key = full("pile")
     if client.rng.random() < 0.05:
         known = yield from client.get(key)
@@ -194,7 +194,7 @@ def pile(client: Client) -> Lane:
     yield from client.put(key, BLANK, m.BLIND)
 
 
-def chain(client: Client) -> Lane:
+def chain(client: SimClient) -> Lane:
     config = client.world.config
     levels = strict(config, min(config.n, len(client.world.hosts)))
     names = [full(f"chain{i}") for i in range(client.rng.randrange(2, 4))]
@@ -208,7 +208,7 @@ def chain(client: Client) -> Lane:
     client.world.mark("chain of keys completed")
 
 
-def burst(client: Client) -> Lane:
+def burst(client: SimClient) -> Lane:
     count = client.rng.randrange(4, 13)
     first = client.rng.randrange(200)
     prepared = [
@@ -221,7 +221,7 @@ def burst(client: Client) -> Lane:
     client.world.mark("burst of keys")
 
 
-def lend(client: Client, key: bytes) -> None:
+def share_context(client: SimClient, key: bytes) -> None:
     """Publish this client's context for a key as a token for other clients."""
     kept = client.kept(key)
     board = client.world.board
@@ -229,7 +229,7 @@ def lend(client: Client, key: bytes) -> None:
         board.append((key, Context(kept[-1].context).to_token(), kept[-1].seen))
 
 
-def borrow(client: Client) -> Lane:
+def borrow(client: SimClient) -> Lane:
     board = client.world.board
     if client.rng.random() < 0.2:
         yield from forge(client)
@@ -238,13 +238,13 @@ def borrow(client: Client) -> Lane:
         yield from read(client)
         return
     key, token, seen = board.pop(client.rng.randrange(len(board)))
-    known = Known(bytes(Context.from_token(token)), seen, [])
+    known = KnownState(bytes(Context.from_token(token)), seen, [])
     client.lend(key, known)
     client.world.mark("context of another client used")
     yield from client.put(key, known, delete=client.rng.random() < 0.1)
 
 
-def forge(client: Client) -> Lane:
+def forge(client: SimClient) -> Lane:
     """Write with a context that was not issued for this key, which must be rejected (D4)."""
     key, other = shared(client), shared(client)
     kept = client.kept(other)
@@ -255,12 +255,12 @@ def forge(client: Client) -> Lane:
         at = client.rng.randrange(len(context))
         context = context[:at] + bytes([context[at] ^ 1]) + context[at + 1 :]
     client.world.mark("forged context used")
-    put = yield from client.put(key, Known(context, 0, []))
+    put = yield from client.put(key, KnownState(context, 0, []))
     if put.status == OK:
         client.oracle.accuse("D4", key, f"{put.write} was acknowledged with a forged context")
 
 
-def add(client: Client) -> Lane:
+def add(client: SimClient) -> Lane:
     """Like `writing.modify` with `merge=dynamo.merge.union`: remerge while others write."""
     key = full(f"set{client.rng.randrange(2)}")
     known = yield from client.get(key)
@@ -274,16 +274,18 @@ def add(client: Client) -> Lane:
         client.world.mark("set merged again")
 
 
-def extend(client: Client) -> Lane:
+def extend(client: SimClient) -> Lane:
     yield from add_by_modify(client, full(f"set{client.rng.randrange(2)}"))
 
 
-def _write_union(client: Client, key: bytes, known: Known) -> Generator[list[Op], None, Put]:
+def _write_union(
+    client: SimClient, key: bytes, known: KnownState
+) -> Generator[list[Op], None, PutResult]:
     merged = union([elements(payload) for payload in known.payloads]) if known.payloads else []
     return (yield from client.put(key, known, body=",".join(merged).encode()))
 
 
-def scan_(client: Client) -> Lane:
+def scan_(client: SimClient) -> Lane:
     if client.world.config.partitions > SCANNED_PARTITIONS_MAX:
         yield 1
         return
@@ -292,7 +294,7 @@ def scan_(client: Client) -> Lane:
     yield from scan(client, prefix)
 
 
-def inspect(client: Client) -> Lane:
+def inspect(client: SimClient) -> Lane:
     world = client.world
     name = client.rng.choice(list(world.hosts))
     what = client.rng.choice(("status", "hints", "roots", "key", "key", "exchange", "nonsense"))
@@ -302,27 +304,29 @@ def inspect(client: Client) -> Lane:
     yield 1
 
 
-def quit_(client: Client) -> Lane:
+def quit_(client: SimClient) -> Lane:
     """Crash the application with operations in flight, and start a new process."""
     client.world.mark("client died")
     yield 1 + client.rng.randrange(20)
-    succeed(client)
+    restart(client)
 
 
-def succeed(client: Client) -> None:
+def restart(client: SimClient) -> None:
     """End a client's process and start its successor, with no state."""
     world = client.world
     if client.gone:  # two lanes ended it at once, and it needs only one successor
         return
-    stem, _, life = client.name.partition("'")
+    stem, _, run_number = client.name.partition("'")
     client.quit()
-    heir = Client(f"{stem}'{int(life or 1) + 1}", client.habit, world, client.rng, client.until_ms)
-    heir.counts = client.counts
-    heir.inherit(client)
-    heir.begin(world.now_ms + 1, choose)
+    successor = SimClient(
+        f"{stem}'{int(run_number or 1) + 1}", client.habit, world, client.rng, client.until_ms
+    )
+    successor.counts = client.counts
+    successor.inherit(client)
+    successor.begin(world.now_ms + 1, choose)
 
 
-ACTS: dict[str, Act] = {
+ACTIONS: dict[str, Action] = {
     "read": read,
     "modify": modify,
     "blind": blind,
@@ -330,8 +334,8 @@ ACTS: dict[str, Act] = {
     "remove": remove,
     "cold": cold,
     "churn": churn,
-    "exhume": exhume,
-    "pile": pile,
+    "exhume": rewrite_deleted,
+    "pile": add_sibling,
     "chain": chain,
     "burst": burst,
     "borrow": borrow,
@@ -363,8 +367,8 @@ BUCKETS = {
 }
 
 
-def choose(client: Client) -> Lane:
+def choose(client: SimClient) -> Lane:
     """Choose a lane's next action."""
     name = client.rng.choices(client.names, cum_weights=client.limits)[0]
     client.world.mark(f"op {name}")
-    return ACTS[name](client)
+    return ACTIONS[name](client)

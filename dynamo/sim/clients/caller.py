@@ -76,7 +76,7 @@ class Caller:
         self._report()
 
 
-class Reader(Caller):
+class FinalReader(Caller):
     """Reads keys from all replicas through one node, at the end of a run.
 
     A replica that has just quarantined a corrupt record does not count until it has synced that

@@ -29,7 +29,7 @@ from dynamo.core.cluster import ring
 from dynamo.sim.checkers.history import FAIL, OK, Write
 from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.modifying import SimulatedBucket
-from dynamo.sim.clients.workload import CODEC, Client, Known, Lane, Levels
+from dynamo.sim.clients.workload import CODEC, KnownState, Lane, Levels, SimClient
 
 Steps = Generator[list[Op], None, None]
 
@@ -56,11 +56,11 @@ class ConditionalCalls(StrictReadCalls):
 class Call(SimulatedBucket):
     """One call: the bucket that its flow uses, and a record of what it read and wrote."""
 
-    def __init__(self, client: Client, verb: str) -> None:
+    def __init__(self, client: SimClient, verb: str) -> None:
         super().__init__(client, ConditionalCalls)
         self.verb = verb
         self.succeeded: bool | None = None  # None if it raised an error
-        self.reads: dict[bytes, list[Known]] = {}
+        self.reads: dict[bytes, list[KnownState]] = {}
         self.puts: list[tuple[Op, Write]] = []
 
     def run(self, flow: Flow[Any]) -> Steps:
@@ -123,7 +123,7 @@ def _concurrently(lanes: Sequence[Generator[list[Op], None, Any]]) -> Steps:
         yield ops
 
 
-def race(client: Client) -> Lane:
+def race(client: SimClient) -> Lane:
     """Race conditional writes on a new key."""
     rng, key = client.rng, ring.full_key(BUCKET, client.new_uid().encode())
     state = rng.choice(STATES)
@@ -159,7 +159,7 @@ def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
     return conditional.replace(calls, key, etag, AUTO, params, None)
 
 
-def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> None:
+def _check_race(client: SimClient, key: bytes, entry: KnownState, calls: list[Call]) -> None:
     replicas = client.world.table.owners(ring.partition_of(key, client.world.config.partitions))
     winners: list[tuple[str, bytes]] = []
     for call in calls:
@@ -183,12 +183,12 @@ def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> 
                 winners.append((op.coordinator, op.context))
 
 
-def clear_newest(client: Client) -> Lane:
+def clear_newest(client: SimClient) -> Lane:
     """Like `clear`. Every later write has read the key, so the oracle's rules apply unchanged."""
     return clear(client, NEWEST_BUCKET)
 
 
-def clear(client: Client, bucket: bytes = BUCKET) -> Lane:
+def clear(client: SimClient, bucket: bytes = BUCKET) -> Lane:
     """Delete a prefix, writing some keys again between the scan's read and the delete."""
     prefix = ring.full_key(bucket, f"{client.new_uid()}/".encode())
     keys = [prefix + b"%d" % number for number in range(4)]

@@ -25,7 +25,7 @@ from dynamo.sim.checkers.history import OK
 from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.conditions import STRICT
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
-from dynamo.sim.clients.workload import Client, Known, Lane, Levels, Put
+from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient
 
 TTL_BUCKET = b"timed"
 DEFAULT_TTL_MS, EXPLICIT_TTL_MS, SHORT_TTL_MS = 3_600_000, 600_000, 40
@@ -41,8 +41,8 @@ CYCLES = 3
 
 
 def _put(
-    client: Client, key: bytes, known: Known | None, flags: int, ttl_ms: int, levels: Levels
-) -> Generator[list[Op], None, Put]:
+    client: SimClient, key: bytes, known: KnownState | None, flags: int, ttl_ms: int, levels: Levels
+) -> Generator[list[Op], None, PutResult]:
     op, write, strict = client.prepare(key, known, m.CAUSAL, False, b"", levels)
     op.params = replace(op.params, flags=op.flags | flags, ttl_ms=ttl_ms)
     if ttl_ms == SHORT_TTL_MS:
@@ -51,7 +51,7 @@ def _put(
     return client.on_written(op, write, strict)
 
 
-def rewrite(client: Client) -> Lane:
+def rewrite(client: SimClient) -> Lane:
     """Modify a key that has one or two values with the same kind of expiry."""
     key = ring.full_key(TTL_BUCKET, client.new_uid().encode())
     kind = client.rng.choice(list(KINDS))
@@ -70,7 +70,7 @@ def rewrite(client: Client) -> Lane:
             client.oracle.accuse("I20", key, text)
 
 
-def cycle(client: Client) -> Lane:
+def cycle(client: SimClient) -> Lane:
     """Write a key several times, usually after its purge and with the context from before it."""
     world, rng = client.world, client.rng
     key = ring.full_key(b"sim", f"presence-{client.new_uid()}".encode())
@@ -92,18 +92,20 @@ def cycle(client: Client) -> Lane:
         yield from _read_in_session(client, key, peek(known.context))
 
 
-def _unpurged(client: Client, key: bytes, versions: Versions) -> Versions:
+def _unpurged(client: SimClient, key: bytes, versions: Versions) -> Versions:
     storage_key = ring.storage_key(key, client.world.config.partitions)
     return {a: n for a, n in versions.items() if client.world.acks.purged_up_to(storage_key, a) < n}
 
 
-def _has_all_records(client: Client) -> bool:
+def _has_all_records(client: SimClient) -> bool:
     """Whether no node has dropped its record of a purge."""
     nodes = [host.node for host in client.world.hosts.values() if host.node is not None]
     return not any(node.replica.identity.retired_actors.overflowed for node in nodes)
 
 
-def _check_growth(client: Client, key: bytes, before: Known | None, after: Known) -> None:
+def _check_growth(
+    client: SimClient, key: bytes, before: KnownState | None, after: KnownState
+) -> None:
     """Check that a replica continued its actor in the context, instead of adding another."""
     world, old = client.world, peek(before.context if before else b"")
     if old and not _unpurged(client, key, old):
@@ -119,7 +121,7 @@ def _check_growth(client: Client, key: bytes, before: Known | None, after: Known
             client.oracle.accuse("I15", key, f"a write added the needless actor {actor.hex()}")
 
 
-def _read_in_session(client: Client, key: bytes, required: Versions) -> Lane:
+def _read_in_session(client: SimClient, key: bytes, required: Versions) -> Lane:
     world = client.world
     was_purged = not _unpurged(client, key, required)
     op = client.reading(key, client.levels(), m.SLOPPY)
@@ -143,7 +145,7 @@ def _read_in_session(client: Client, key: bytes, required: Versions) -> Lane:
             client.oracle.accuse("I21", key, f"the key was purged, but a session raised: {error}")
 
 
-def _was_served(client: Client, requests: list[Op]) -> bool:
+def _was_served(client: SimClient, requests: list[Op]) -> bool:
     """Whether a read succeeded, and only requests that need a stopped node failed."""
     stopped = [name for name, host in client.world.hosts.items() if host.node is None]
     sent = [op for op in requests if op.kind is not PAUSE]

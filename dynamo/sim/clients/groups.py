@@ -19,7 +19,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.sim.clients.scans import OPTIONS, fetch
-from dynamo.sim.clients.workload import Client, Lane
+from dynamo.sim.clients.workload import Lane, SimClient
 
 HEADS = tuple(groups.prefix(b"sim", name) for name in (b"g", b"g1", b"h"))
 NUMBERS = range(-8, 8)  # the sort keys of each group
@@ -40,12 +40,12 @@ class Query(NamedTuple):
         return [self.head + sort_keys.encode(number) for number in numbers]
 
 
-def group_key(client: Client) -> bytes:
+def group_key(client: SimClient) -> bytes:
     """Return a random key of a random group."""
     return client.rng.choice(HEADS) + sort_keys.encode(client.rng.choice(NUMBERS))
 
 
-def write_row(client: Client) -> Lane:
+def write_row(client: SimClient) -> Lane:
     """Read a key of a group, then replace or delete it."""
     key = group_key(client)
     known = yield from client.get(key)
@@ -53,7 +53,7 @@ def write_row(client: Client) -> Lane:
         yield from client.put(key, known, delete=client.rng.random() < DELETES)
 
 
-def read_range(client: Client) -> Lane:
+def read_range(client: SimClient) -> Lane:
     """Read a random range at a quorum, and check it as far as it got."""
     rng, world = client.rng, client.world
     start, stop = NUMBERS.start + rng.randrange(8), NUMBERS.stop - rng.randrange(8)
@@ -86,7 +86,7 @@ def read_range(client: Client) -> Lane:
 
 
 def _check(
-    client: Client, query: Query, items: list[ScannedKey], complete: bool, began_ms: int
+    client: SimClient, query: Query, items: list[ScannedKey], complete: bool, began_ms: int
 ) -> None:
     oracle, now_ms = client.oracle, client.world.now_ms
     what = f"a range read by {client.name} from {began_ms} to {now_ms}"

@@ -16,7 +16,7 @@ from dynamo.core.base import messages as m
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.call_contexts import SimulatedCalls
-from dynamo.sim.clients.workload import CODEC, OWN_LEVELS, Client, Known, Lane
+from dynamo.sim.clients.workload import CODEC, OWN_LEVELS, KnownState, Lane, SimClient
 
 
 def elements(payload: bytes) -> list[str]:
@@ -31,7 +31,7 @@ class SimulatedBucket:
     Values are lists of elements.
     """
 
-    def __init__(self, client: Client, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
+    def __init__(self, client: SimClient, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
         habit = client.habit
         options = Options(
             sloppy=habit.sloppy, timeout_ms=habit.timeout_ms, tries=habit.tries, via=habit.via
@@ -57,11 +57,11 @@ class SimulatedBucket:
         return list(dict.fromkeys(elements(payload)))
 
 
-def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = None) -> Lane:
+def add_by_modify(client: SimClient, key: bytes, view: SimulatedBucket | None = None) -> Lane:
     """Add an element, with as many attempts as it takes."""
     view = view or SimulatedBucket(client)
     flow = modify(view.calls, key, view.change, [])
-    known: Known | None = None  # from the last response
+    known: KnownState | None = None  # from the last response
     try:
         while True:
             op = next(flow)
@@ -82,7 +82,7 @@ def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = Non
         pass
 
 
-def _write_of(client: Client, op: Op, known: Known | None) -> Write:
+def _write_of(client: SimClient, op: Op, known: KnownState | None) -> Write:
     """Return a put's write, which is new unless this is another round of the same put."""
     payload = op.params.payload
     uid = op.waiter = uid_of(payload)

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.sim.clients.workload import BLANK, Client, Lane
+from dynamo.sim.clients.workload import BLANK, Lane, SimClient
 
 REPEATS_PREFIX = ring.full_key(b"repeats", b"k")
 READS = 3
 PAUSE_MS_MAX = 200
 
 
-def repeat(client: Client) -> Lane:
+def repeat(client: SimClient) -> Lane:
     """Write a key twice, then read it several times while faults and repairs continue."""
     rng, key = client.rng, REPEATS_PREFIX + client.new_uid().encode()
     marks = [m.PLAIN if rng.random() < 0.75 else 0 for _ in range(2)]

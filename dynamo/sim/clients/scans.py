@@ -20,12 +20,12 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.merging import PREFIX
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
-from dynamo.sim.clients.workload import Client, Lane
+from dynamo.sim.clients.workload import Lane, SimClient
 
 OPTIONS = Options()
 
 
-def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
+def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     """Scan all keys that start with `prefix`, and check the result."""
     oracle, world = client.oracle, client.world
     partitions = world.config.partitions

@@ -30,13 +30,21 @@ from dynamo.sim.checkers.merging import (
     merged_of,
     shown,
 )
-from dynamo.sim.clients.workload import BLANK, OWN_LEVELS, Client, Known, Lane, Levels, strict
+from dynamo.sim.clients.workload import (
+    BLANK,
+    OWN_LEVELS,
+    KnownState,
+    Lane,
+    Levels,
+    SimClient,
+    strict,
+)
 
 KEYS = 2  # of each type
 AMOUNT_MAX = 999
 
 
-def _levels(client: Client) -> Levels:
+def _levels(client: SimClient) -> Levels:
     """Choose strict quorums half of the time, and sloppy ones otherwise."""
     config = client.world.config
     if client.rng.random() < 0.5:
@@ -44,12 +52,12 @@ def _levels(client: Client) -> Levels:
     return OWN_LEVELS
 
 
-def _key(client: Client, name: str) -> bytes:
+def _key(client: SimClient, name: str) -> bytes:
     return ring.full_key(BUCKET, f"{name}{client.rng.randrange(KEYS)}".encode())
 
 
 def _read(
-    client: Client, key: bytes, kind: int
+    client: SimClient, key: bytes, kind: int
 ) -> Generator[list[Any], None, tuple[cv.CrdtState, bytes] | None]:
     levels = _levels(client)
     op = client.reading(key, levels, m.SLOPPY)
@@ -64,7 +72,7 @@ def _read(
 
 
 def _update(
-    client: Client,
+    client: SimClient,
     key: bytes,
     kind: int,
     steps_of: Callable[[bytes], list[Any]],
@@ -73,7 +81,7 @@ def _update(
     context: bytes = b"",
 ) -> Lane:
     """Send one update made of these steps. An element "" is named after its write."""
-    known = Known(context, 0, []) if context else BLANK
+    known = KnownState(context, 0, []) if context else BLANK
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
     element = element or write.uid
     steps = steps_of(element.encode())
@@ -96,7 +104,7 @@ def _update(
         client.world.mark("an update of which nobody knows")
 
 
-def count(client: Client) -> Lane:
+def count(client: SimClient) -> Lane:
     key = _key(client, "hits")
     if client.rng.random() < 0.25:
         yield from _read(client, key, cv.COUNTER)
@@ -107,7 +115,7 @@ def count(client: Client) -> Lane:
     yield from _update(client, key, cv.COUNTER, lambda _: [[[], cv.INCREMENT, amount]], amount)
 
 
-def tag(client: Client) -> Lane:
+def tag(client: SimClient) -> Lane:
     key = _key(client, "tags")
     if client.rng.random() < 0.5:
         yield from _update(client, key, cv.SET, lambda element: [[[], cv.ADD, element]], 1)
@@ -129,7 +137,7 @@ def tag(client: Client) -> Lane:
     )
 
 
-def fill(client: Client) -> Lane:
+def fill(client: SimClient) -> Lane:
     key = _key(client, "maps")
     if client.rng.random() < 0.3:
         yield from _read(client, key, cv.MAP)
@@ -145,7 +153,7 @@ def fill(client: Client) -> Lane:
     yield from _update(client, key, cv.MAP, steps_of, amount)
 
 
-def last(client: Client) -> Lane:
+def last(client: SimClient) -> Lane:
     key = ring.full_key(lasting.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
     levels, known = _levels(client), None
     checker = lasting.lww_checker(client.world)
@@ -159,7 +167,7 @@ def last(client: Client) -> Lane:
         seen = checker.read(key, op.response.values, op.started_ms, levels.pr != 0)
         if client.rng.random() < 0.5:
             return
-        known = Known(op.response.context, seen, [])
+        known = KnownState(op.response.context, seen, [])
     delete = client.rng.random() < 0.1
     checker.look()
     begun_ms = client.world.now_ms

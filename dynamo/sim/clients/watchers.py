@@ -57,7 +57,7 @@ class Delivered(NamedTuple):
     seen: Seen = 0
 
 
-class Observer(Caller):
+class WatchClient(Caller):
     """A client with one watch, which it consumes at varying speed and sometimes cancels."""
 
     def __init__(self, number: int, world: World) -> None:
@@ -157,17 +157,17 @@ class Observer(Caller):
                     oracle.accuse("I19", key, f"{what} {verb} {write}: {last.uids}, then {uids}")
 
 
-class Observers:
+class WatchClients:
     """All watches of one run."""
 
     def __init__(self, world: World, count: int, load_ms: int, calm: bool) -> None:
         self._world = world
         self._calm = calm
-        self._all = [Observer(number, world) for number in range(count)]
-        for observer in self._all:
-            observer.disturb(world.now_ms + load_ms, not calm)
+        self._all = [WatchClient(number, world) for number in range(count)]
+        for client in self._all:
+            client.disturb(world.now_ms + load_ms, not calm)
 
-    def judge(self) -> None:
+    def check(self) -> None:
         """Check the watches of a ring at rest, and stop them."""
         world = self._world
         if not self._all:
@@ -176,16 +176,16 @@ class Observers:
         self._run_while(self._outdated, PROMPT_MS if self._calm else RECOVERY_MS + thawing_ms)
         for key, text in self._outdated():
             world.oracle.accuse("I19", key, text)
-        if self._calm and any(observer.errors for observer in self._all):
+        if self._calm and any(client.errors for client in self._all):
             world.oracle.accuse("I19", b"", "a watch raised an error in a run without faults")
         if not world.seed % CUT_OFF_EVERY:
-            for observer in self._all:
-                observer.unheard, observer.errors = list(world.hosts), 0
+            for client in self._all:
+                client.unheard, client.errors = list(world.hosts), 0
             self._run_while(self._silent, RECOVERY_MS)
             for name in self._silent():
                 world.oracle.accuse("I19", b"", f"{name} is cut off, but its watch raises no error")
-        for observer in self._all:
-            observer.stop()
+        for client in self._all:
+            client.stop()
 
     def _run_while(self, pending: Callable[[], object], limit_ms: int) -> None:
         until_ms = self._world.now_ms + limit_ms
@@ -193,13 +193,13 @@ class Observers:
             self._world.run_until(self._world.now_ms + 100)
 
     def _silent(self) -> list[str]:
-        return [observer.name for observer in self._all if not observer.errors]
+        return [client.name for client in self._all if not client.errors]
 
     def _outdated(self) -> list[tuple[bytes, str]]:
         return [
-            (key, f"the watch of {observer.name} stays at {last.uids}; the replicas have {stored}")
-            for observer in self._all
-            for key, last in observer.delivered.items()
+            (key, f"the watch of {client.name} stays at {last.uids}; the replicas have {stored}")
+            for client in self._all
+            for key, last in client.delivered.items()
             if (stored := self._stored(key)) and sorted(last.uids) not in stored
         ]
 

@@ -40,13 +40,13 @@ from dynamo.sim.hardware.network import Frame
 __all__ = [
     "OWN_LEVELS",
     "Caller",
-    "Client",
     "ClientProfile",
     "Ended",
-    "Known",
+    "KnownState",
     "Lane",
     "Levels",
-    "Put",
+    "PutResult",
+    "SimClient",
     "strict",
 ]
 
@@ -58,7 +58,7 @@ KEPT = 4  # contexts of a key that a client may still use
 Lane = Generator[list[Op] | int, None, None]
 
 
-class Known(NamedTuple):
+class KnownState(NamedTuple):
     """A client's view of a key: a context, what it covers, and the values that came with it."""
 
     context: bytes
@@ -66,20 +66,20 @@ class Known(NamedTuple):
     payloads: list[bytes]
 
 
-class Put(NamedTuple):
+class PutResult(NamedTuple):
     """The outcome of a put, and what the client learned from its response."""
 
     write: Write
     status: str
     conflict: bool
-    known: Known | None  # from the response, including any siblings
-    own: Known | None = None  # covers the put and what it replaced
+    known: KnownState | None  # from the response, including any siblings
+    own: KnownState | None = None  # covers the put and what it replaced
 
 
-BLANK = Known(b"", 0, [])
+BLANK = KnownState(b"", 0, [])
 
 
-class Pace:
+class LoadPacer:
     """Keeps the combined rate of all clients' puts and gets steady.
 
     Actions take one to twelve operations, crashed clients restart, and clients stall on silent
@@ -98,7 +98,7 @@ class Pace:
         return ((now_ms - self._began_ms) * self._per_ms - self.begun) / self.clients
 
 
-class Client(Caller):
+class SimClient(Caller):
     """One application: chooses actions, tracks contexts and reports to the oracle."""
 
     def __init__(
@@ -111,25 +111,27 @@ class Client(Caller):
         self.last = ""  # loner: its last write, if that was acknowledged
         self.until_ms = until_ms
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
-        self._kept: dict[bytes, list[Known]] = {}  # recent views of each key, newest last
-        self._last_known: dict[bytes, Known] = {}  # each key's last response with at most one value
+        self._kept: dict[bytes, list[KnownState]] = {}  # recent views of each key, newest last
+        self._last_known: dict[
+            bytes, KnownState
+        ] = {}  # each key's last response with at most one value
         # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
         self._left_alone: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._serial = 0
-        self._acts = 0
+        self._action_count = 0
         self.names = list(profile.weights)  # its actions
         self.limits = list(accumulate(profile.weights.values()))
-        self.pace = Pace(0, [profile.pace_ms or 1])
+        self.pace = LoadPacer(0, [profile.pace_ms or 1])
         self._busy = 0  # running lanes
         self._more = 0  # actions still to start in the current group (see `ClientProfile.together`)
-        self._next: Callable[[Client], Lane] | None = None
+        self._next: Callable[[SimClient], Lane] | None = None
         self._due: list[tuple[int, Lane | None]] = []  # sleeping lanes; None: one between actions
         self._due_ms = NEVER_MS  # the earliest of them
         self.gone = False
 
-    def begin(self, at_ms: int, act: Callable[[Client], Lane]) -> None:
+    def begin(self, at_ms: int, act: Callable[[SimClient], Lane]) -> None:
         """Start acting at `at_ms`; `act` chooses what a lane does next."""
         self._next = act
         lanes = 1 if self.habit.pace_ms else self.habit.lanes
@@ -137,9 +139,9 @@ class Client(Caller):
             self._sleep(at_ms + i, None)
         self.world.attend(self)
 
-    def inherit(self, other: Client) -> None:
+    def inherit(self, other: SimClient) -> None:
         """Continue the counters of the application's previous process."""
-        self._acts = other._acts
+        self._action_count = other._action_count
         self.pace = other.pace
 
     def quit(self) -> None:
@@ -158,9 +160,9 @@ class Client(Caller):
 
     def wake(self, now_ms: int) -> None:
         super().wake(now_ms)
-        self._rouse(now_ms)
+        self._resume_due(now_ms)
 
-    def _rouse(self, now_ms: int) -> None:
+    def _resume_due(self, now_ms: int) -> None:
         """Resume the lanes whose sleep has ended."""
         if self._due_ms > now_ms:
             return
@@ -198,13 +200,13 @@ class Client(Caller):
         elif isinstance(wanted, int):
             self._sleep(self.world.now_ms + wanted, lane)
         else:
-            self._carry_out(wanted, lane)
+            self._execute(wanted, lane)
 
     def _start(self) -> Lane | None:
         """Return the next action, if one is due."""
         profile = self.habit
         over = self.world.now_ms >= self.until_ms or bool(
-            profile.acts and self._acts >= profile.acts
+            profile.acts and self._action_count >= profile.acts
         )
         if self.gone or over or self._next is None:
             return None
@@ -219,7 +221,7 @@ class Client(Caller):
             if self._busy >= profile.lanes:
                 self.world.mark("all lanes busy")
                 return None
-        self._acts += 1
+        self._action_count += 1
         self._busy += 1
         return self._next(self)
 
@@ -231,7 +233,7 @@ class Client(Caller):
     def _wait(self, mean_ms: int) -> None:
         self._sleep(self.world.now_ms + 1 + int(mean_ms * 2 * self.rng.random()), None)
 
-    def _carry_out(self, ops: list[Op], lane: Lane) -> None:
+    def _execute(self, ops: list[Op], lane: Lane) -> None:
         left = len(ops)
 
         def ended(op: Op) -> None:
@@ -267,7 +269,7 @@ class Client(Caller):
             self.world.uids[op.put_id] = op.waiter
         alone = op.kind in (m.Put, m.Get) and op.batch_entry is None  # not part of a scan
         if self.habit.hasty and alone and self.rng.random() < self.habit.hasty:
-            self.world.at(now_ms + self.rng.randrange(1, 40), self._lose_patience, op)
+            self.world.at(now_ms + self.rng.randrange(1, 40), self._cancel, op)
 
     def _note_alone(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""
@@ -275,7 +277,7 @@ class Client(Caller):
             write = self.oracle.writes[op.waiter]
             self._left_alone[op.key, op.response.context] = write.bit | write.past
 
-    def _lose_patience(self, op: Op) -> None:
+    def _cancel(self, op: Op) -> None:
         if not op.done:
             self.world.mark("given up by its client")
             self.give_up(op)
@@ -328,7 +330,7 @@ class Client(Caller):
 
     def get(
         self, key: bytes, levels: Levels | None = None
-    ) -> Generator[list[Op], None, Known | None]:
+    ) -> Generator[list[Op], None, KnownState | None]:
         """Read a key and return the result, or None if there was no response."""
         levels = self.levels() if levels is None else levels
         flags = m.SLOPPY if self.habit.sloppy else 0
@@ -336,7 +338,7 @@ class Client(Caller):
             flags |= m.REPAIR_FIRST
         return (yield from self.look(self.reading(key, levels, flags), levels))
 
-    def look(self, op: Op, levels: Levels) -> Generator[list[Op], None, Known | None]:
+    def look(self, op: Op, levels: Levels) -> Generator[list[Op], None, KnownState | None]:
         """Execute a get and check its result."""
         before = self._through.get(op.key)
         yield [op]
@@ -355,14 +357,14 @@ class Client(Caller):
 
     def _on_read(
         self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
-    ) -> Known | None:
+    ) -> KnownState | None:
         if op.response is None:
             self.counts[INFO if op.done and op.error is None else FAIL] += 1
             return None
         self.counts[OK] += 1
-        answer: m.GetOk = op.response
-        context, now_ms, key = answer.context, self.world.now_ms, op.key
-        known, uids = self._learn(key, context, answer.values, 0, answer.acked)
+        response: m.GetOk = op.response
+        context, now_ms, key = response.context, self.world.now_ms, op.key
+        known, uids = self._learn(key, context, response.values, 0, response.acked)
         copies = min(self.world.config.n, len(self.world.hosts))
         if levels.pr and self._overlaps(levels.pr, copies):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms)
@@ -403,7 +405,7 @@ class Client(Caller):
         values: list[tuple[int, bytes]],
         more: Bits,
         nodes: Sequence[str],
-    ) -> tuple[Known, list[str]]:
+    ) -> tuple[KnownState, list[str]]:
         """Report a response from these nodes to the oracle, and keep its context."""
         uids = self.oracle.payloads(key, values, f"to {self.name} at {self.world.now_ms}")
         few = False
@@ -413,7 +415,7 @@ class Client(Caller):
         seen = self.oracle.shown(key, uids, self.world.now_ms, few) | more
         seen |= self._seen.get((key, context), 0)
         self._seen[key, context] = seen
-        known = Known(context, seen, [payload for _, payload, *_ in values])
+        known = KnownState(context, seen, [payload for _, payload, *_ in values])
         kept = self._kept.setdefault(key, [])
         kept.append(known)
         if len(kept) > KEPT:
@@ -426,15 +428,15 @@ class Client(Caller):
             self._last_known.pop(key, None)
         return known, uids
 
-    def kept(self, key: bytes) -> list[Known]:
+    def kept(self, key: bytes) -> list[KnownState]:
         """Return this client's recent views of a key, oldest first."""
         return self._kept.get(key, [])
 
-    def lend(self, key: bytes, known: Known) -> None:
+    def lend(self, key: bytes, known: KnownState) -> None:
         """Adopt another client's read, along with its context."""
         self._seen[key, known.context] = self._seen.get((key, known.context), 0) | known.seen
 
-    def told(self, key: bytes) -> Known:
+    def told(self, key: bytes) -> KnownState:
         """Return the starting context of a put whose caller has not read the key."""
         return BLANK if self.habit.forgetful else self._last_known.get(key, BLANK)
 
@@ -443,21 +445,21 @@ class Client(Caller):
     def put(
         self,
         key: bytes,
-        known: Known | None,
+        known: KnownState | None,
         mode: int = m.CAUSAL,
         *,
         delete: bool = False,
         body: bytes | None = None,
         levels: Levels | None = None,
         flags: int = 0,
-    ) -> Generator[list[Op], None, Put]:
+    ) -> Generator[list[Op], None, PutResult]:
         """Write over `known`, which is None if the client has not seen the key."""
         op, write, strict = self.prepare(key, known, mode, delete, body, levels)
         op.params = op.params.with_flags(flags)
         yield [op]
         return self.on_written(op, write, strict)
 
-    def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, Put]:
+    def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, PutResult]:
         """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
         op.params = op.params.with_flags(0 if delete else m.PLAIN)
@@ -468,11 +470,11 @@ class Client(Caller):
         op = next(rounds)
         while True:
             yield [op]
-            answer = op.response
+            response = op.response
             shown: list[str] = []
-            if answer is not None and isinstance(answer, m.Conflict):
+            if response is not None and isinstance(response, m.Conflict):
                 self.world.mark("auto put refused")
-                known, shown = self._learn(key, answer.context, answer.values, 0, ())
+                known, shown = self._learn(key, response.context, response.values, 0, ())
                 seen = known.seen
             try:
                 following = rounds.send(op)
@@ -494,7 +496,7 @@ class Client(Caller):
     def prepare(
         self,
         key: bytes,
-        known: Known | None,
+        known: KnownState | None,
         mode: int,
         delete: bool,
         body: bytes | None,
@@ -550,35 +552,35 @@ class Client(Caller):
             return b"\n" + self.rng.randbytes(64) * self.rng.choice((16, 256, 1_024))
         return b""
 
-    def on_written(self, op: Op, write: Write, strict: bool) -> Put:
+    def on_written(self, op: Op, write: Write, strict: bool) -> PutResult:
         """Report a put's outcome to the oracle, and learn from its response."""
-        now_ms, answer = self.world.now_ms, op.response
-        conflict = answer is not None and isinstance(answer, m.Conflict)
+        now_ms, response = self.world.now_ms, op.response
+        conflict = response is not None and isinstance(response, m.Conflict)
         status = OK
-        if answer is None or conflict:
-            given_up = answer is None and op.error is None
+        if response is None or conflict:
+            given_up = response is None and op.error is None
             status = INFO if op.maybe_applied or given_up else FAIL
         self.counts[OK if conflict else status] += 1  # a conflict is a valid response
         self.oracle.end_write(write, status, now_ms, strict)
         if self.habit.loner:
             self.last = write.uid if status == OK and not write.delete else ""
-        if answer is None:
+        if response is None:
             if op.error is not None:
                 self.world.mark(f"answered {type(op.error).__name__}")
-            return Put(write, status, False, None)
+            return PutResult(write, status, False, None)
         if conflict:
             self.world.mark("auto put refused")
-            known, _ = self._learn(op.key, answer.context, answer.values, 0, ())
-            return Put(write, status, True, known)
-        known = self._acknowledged(op, answer, write)
-        own = Known(answer.own, write.bit | write.past, []) if answer.own else known
-        return Put(write, status, False, known, own)
+            known, _ = self._learn(op.key, response.context, response.values, 0, ())
+            return PutResult(write, status, True, known)
+        known = self._acknowledged(op, response, write)
+        own = KnownState(response.own, write.bit | write.past, []) if response.own else known
+        return PutResult(write, status, False, known, own)
 
-    def _acknowledged(self, op: Op, answer: m.PutOk, write: Write) -> Known:
-        past, values = write.bit | write.past, answer.values
-        known, uids = self._learn(op.key, answer.context, values, past, answer.acked)
+    def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
+        past, values = write.bit | write.past, response.values
+        known, uids = self._learn(op.key, response.context, values, past, response.acked)
         self._note_through(op.key, op.coordinator, known.seen)
-        if answer.stand_ins:
+        if response.stand_ins:
             self.world.mark("acknowledged with stand-ins")
         if uids and not write.delete and write.uid not in uids:
             # Another client read and replaced the value before its writer got the response.

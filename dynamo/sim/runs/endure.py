@@ -27,7 +27,7 @@ from dynamo.sim.checkers.history import FAIL, INFO
 from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS, has_tiny_tables
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.clients.acts import choose
-from dynamo.sim.clients.workload import Client, ClientProfile
+from dynamo.sim.clients.workload import ClientProfile, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across, one_way
 from dynamo.sim.runs.profiles import Draw
@@ -160,7 +160,7 @@ class Endure:
                 acts=ACTS,
             )
             rng = random.Random(f"{world.seed}/core/{name}")
-            asker = Client(f"core-{name}", profile, world, rng, until_ms)
+            asker = SimClient(f"core-{name}", profile, world, rng, until_ms)
             # Its only seed is the node under test. Each dead seed would cost 100 ms, and a request
             # may have only 300.
             asker.engine = Engine([world.address_of[name]], rng)

@@ -26,8 +26,8 @@ from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lasting import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
 from dynamo.sim.clients.acts import BUCKETS, choose
-from dynamo.sim.clients.watchers import Observers
-from dynamo.sim.clients.workload import Client, Pace
+from dynamo.sim.clients.watchers import WatchClients
+from dynamo.sim.clients.workload import LoadPacer, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import Forced
@@ -107,12 +107,12 @@ def run(
     if scenario.profile == "wan":
         world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
-    clients: list[Client] = []
+    clients: list[SimClient] = []
     with Recall(), Forced(world, scenario.forced) as forced:
         try:
-            observers = _load(scenario, world, forced, clients)
+            watches = _load(scenario, world, forced, clients)
             rested_ms = _rest(scenario, world)
-            observers.judge()
+            watches.check()
             verdict.check_all(world, lambda: _rest(scenario, world), scenario.rest_ms)
         except StopRun:
             pass
@@ -158,7 +158,7 @@ def faults_of(scenario: Draw) -> tuple[Fault, ...]:
     )
 
 
-def _load(scenario: Draw, world: World, forced: Forced, clients: list[Client]) -> Observers:
+def _load(scenario: Draw, world: World, forced: Forced, clients: list[SimClient]) -> WatchClients:
     """Run the clients through the fault and liveness phases, until all have finished."""
     for name in scenario.names:
         world.start(name)
@@ -170,15 +170,15 @@ def _load(scenario: Draw, world: World, forced: Forced, clients: list[Client]) -
     world.network.weather = scenario.weather
     began_ms = world.now_ms
     until_ms = began_ms + scenario.load_ms
-    pace = Pace(began_ms, [x.pace_ms for x in scenario.habits if x and x.pace_ms] or [1])
+    pace = LoadPacer(began_ms, [x.pace_ms for x in scenario.habits if x and x.pace_ms] or [1])
     for i, profile in enumerate(scenario.habits):
         rng = random.Random(f"{scenario.seed}/client/{i}")
         if profile is not None:
-            client = Client(f"c{i}", profile, world, rng, until_ms)
+            client = SimClient(f"c{i}", profile, world, rng, until_ms)
             client.pace = pace
             clients.append(client)
             client.begin(began_ms + rng.randrange(50), choose)
-    observers = Observers(world, scenario.watchers, scenario.load_ms, scenario.faultless)
+    watches = WatchClients(world, scenario.watchers, scenario.load_ms, scenario.faultless)
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
     nemesis = Nemesis(world, scenario.singly, faults, scenario.w)
     changes = Changes(world, nemesis.limits, scenario.steps)
@@ -195,7 +195,7 @@ def _load(scenario: Draw, world: World, forced: Forced, clients: list[Client]) -
         nemesis.stop()
     changes.clear_up()
     world.oracle.nothing_open(world.now_ms)
-    return observers
+    return watches
 
 
 def _drain(world: World, until_ms: int) -> None:

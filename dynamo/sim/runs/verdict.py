@@ -27,7 +27,7 @@ from dynamo.sim.checkers.lasting import lww_checker
 from dynamo.sim.checkers.merging import crdt_checker
 from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS
 from dynamo.sim.clients.acts import SET_PREFIX
-from dynamo.sim.clients.caller import Reader
+from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
@@ -152,10 +152,10 @@ def _drain(world: World) -> None:
         world.run_until(world.now_ms + 50)
 
 
-def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
+def _read(world: World, keys: list[bytes], read_ms: int) -> list[FinalReader]:
     rng = random.Random(f"{world.seed}/readers")
     inside = [name for name in world.running if world.census.inside(name)]
-    readers = {name: Reader(name, world, rng) for name in inside}
+    readers = {name: FinalReader(name, world, rng) for name in inside}
     names = list(readers)
     asked: dict[str, list[bytes]] = {name: [] for name in names}
     for key in keys:
@@ -174,7 +174,7 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
 def _check_key(
     world: World,
     key: bytes,
-    readers: list[Reader],
+    readers: list[FinalReader],
     rows: Rows,
     dead_at: Callable[[tuple[str, ...]], dict[bytes, None]],
     ring_ms: dict[str, int],
