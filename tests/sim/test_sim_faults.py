@@ -24,7 +24,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
-from dynamo.sim.admin.operators import Changes, Step
+from dynamo.sim.admin.operators import Step, StepRunner
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
@@ -590,14 +590,14 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
     """
     world = Ring(nodes=6, config=replace(CONFIG, n=4)).world
     first, second = world.table.owners(0)[:2]
-    changes = Changes(world, Limits(world, 3), (Step(0, "remove", (first,)),))
+    changes = StepRunner(world, Limits(world, 3), (Step(0, "remove", (first,)),))
     world.run_until(world.now_ms + 1)
     world.forsake(second)
     world.run_until(world.now_ms + 1_000)
     assert world.census.status(first) == REMOVED
     assert world.census.inside(second)
     assert not world.census.forced(first)
-    changes.clear_up()
+    changes.remove_lost_nodes()
     assert [name for name in (first, second) if world.census.forced(name)] == [first, second]
     world.run_until(world.now_ms + 5_000)
     assert world.unsettled() == ("", "")

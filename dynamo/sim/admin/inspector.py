@@ -22,10 +22,10 @@ from dynamo.sim.hardware.network import Frame
 
 NAME = "operator"
 TIMEOUT_MS = 1_000
-ANSWERS_MAX = 256
+PENDING_MAX = 256
 
 
-class Asker:
+class AdminEndpoint:
     """An endpoint that sends admin requests without blocking on them."""
 
     def __init__(self, world: World, name: str) -> None:
@@ -59,7 +59,7 @@ class Asker:
         """Ignore connection changes."""
 
 
-class Inspector(Asker):
+class Inspector(AdminEndpoint):
     """The endpoint that queries status. A world has at most one."""
 
     def __init__(self, world: World) -> None:
@@ -71,7 +71,7 @@ class Inspector(Asker):
         """Send a query to one node. The response arrives later, if at all."""
         self._req += 1
         self._asked[self._req] = (node, what)
-        if len(self._asked) > ANSWERS_MAX:
+        if len(self._asked) > PENDING_MAX:
             del self._asked[next(iter(self._asked))]
         self.send(node, [m.Status(self._req, TIMEOUT_MS, what)])
 

@@ -18,7 +18,7 @@ from dynamo.core.cluster.access import Access
 from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values import crdt
-from dynamo.sim.admin.inspector import Asker
+from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.cluster.census import ADMIN_NAME, public
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
@@ -42,10 +42,10 @@ VIEWS = (
 )
 FULL = full_key(b"sim", b"k0")
 COUNTERS = b"counters"  # a bucket of counters
-Wanted = tuple[str, dict[str, Any]]
+AdminChange = tuple[str, dict[str, Any]]
 
 
-def _bucket(**properties: Any) -> Wanted:
+def _bucket(**properties: Any) -> AdminChange:
     return "bucket", {"bucket": COUNTERS.hex(), "set": properties}
 
 
@@ -58,9 +58,9 @@ def _update(kind: int, *operations: list[Any], bucket: bytes = b"sim") -> m.Put:
     return _put(m.UPDATE, payload, full_key(bucket, b"nobody's"))
 
 
-CLEAR: Wanted = ("clear", {})
+CLEAR: AdminChange = ("clear", {})
 # Rejected by every converged ring, whichever node `{me}` receives them.
-MISTAKES: tuple[Wanted, ...] = (
+INVALID_CHANGES: tuple[AdminChange, ...] = (
     ("levitate", {}),
     ("stage", {"verb": "juggle", "node": "{me}"}),
     ("stage", {"verb": "join", "node": 7}),
@@ -99,7 +99,7 @@ MISTAKES: tuple[Wanted, ...] = (
     ("key", {"name": ADMIN_NAME, "do": "revoke"}),
 )
 # Accepted by every converged ring in this order. Their only lasting effect is a counter bucket.
-SENSE: tuple[Wanted, ...] = (
+VALID_CHANGES: tuple[AdminChange, ...] = (
     ("stage", {"verb": "reweight", "node": "{me}", "weight": 7}),
     ("plan", {}),
     CLEAR,
@@ -118,7 +118,7 @@ SENSE: tuple[Wanted, ...] = (
     ("key", {"name": "app", "do": "revoke"}),
 )
 # Rejected, with nothing written, once the counter bucket exists.
-WRONG_PUTS: tuple[m.Put, ...] = (
+INVALID_PUTS: tuple[m.Put, ...] = (
     _put(0, b"plain", full_key(COUNTERS, b"one")),
     _put(0, crdt.CRDT_TAG + b"?"),
     _put(m.UPDATE, b"?"),
@@ -144,7 +144,7 @@ REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, admin key, node k
 )
 
 
-class AdminChecks(Asker):
+class AdminChecks(AdminEndpoint):
     """Sends these requests to one node and checks each response against the expected outcome."""
 
     def __init__(self, world: World, node: str) -> None:
@@ -154,9 +154,9 @@ class AdminChecks(Asker):
         # Request -> (description, whether it must succeed).
         self._open: dict[int, tuple[str, int]] = {}
         # Leftover staged changes could make an invalid request valid, so clear them first.
-        sense = [([wanted], 1) for wanted in SENSE]
-        self._batches: Iterator[tuple[Sequence[Wanted | m.Put], int]] = iter(
-            [([CLEAR], 1), (MISTAKES, 0), *sense, (WRONG_PUTS, 0)]
+        valid = [([request], 1) for request in VALID_CHANGES]
+        self._batches: Iterator[tuple[Sequence[AdminChange | m.Put], int]] = iter(
+            [([CLEAR], 1), (INVALID_CHANGES, 0), *valid, (INVALID_PUTS, 0)]
         )
 
     def ask(self) -> None:
@@ -166,12 +166,12 @@ class AdminChecks(Asker):
             [m.Status(self._expect(f"STATUS {what}", 1), TIMEOUT_MS, what) for what in VIEWS],
         )
 
-    def _request(self, wanted: Wanted | m.Put, ok: int) -> Message:
-        if isinstance(wanted, m.Put):
-            req = self._expect(f"a put of {wanted.value!r}", ok)
+    def _request(self, request: AdminChange | m.Put, ok: int) -> Message:
+        if isinstance(request, m.Put):
+            req = self._expect(f"a put of {request.value!r}", ok)
             put_id = req.to_bytes(16, "big")
-            return replace(wanted, req=req, timeout_ms=TIMEOUT_MS, put_id=put_id)
-        verb, body = wanted
+            return replace(request, req=req, timeout_ms=TIMEOUT_MS, put_id=put_id)
+        verb, body = request
         text = msgspec.json.encode(body).decode()
         for sign, value in self._values.items():
             text = text.replace(sign, value)
@@ -198,12 +198,12 @@ class AdminChecks(Asker):
 
     def judge_door(self, access: Access) -> None:
         """Check authorization directly: simulated connections are unauthenticated (A1, A2)."""
-        people, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
-        if people is None or node is None or access.holder(public("new")) is not None:
+        admin, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
+        if admin is None or node is None or access.holder(public("new")) is not None:
             self._accuse("maps access keys to the wrong holders")
             return
-        for request, of_people, of_node in REQUESTS:
-            if (people.missing_role(request), node.missing_role(request)) != (of_people, of_node):
+        for request, of_admin, of_node in REQUESTS:
+            if (admin.missing_role(request), node.missing_role(request)) != (of_admin, of_node):
                 self._accuse(f"makes the wrong authorization decision for {request}")
         speak = [access.speaks_for(public(self._founder), x) for x in (self._founder, ADMIN_NAME)]
         if speak != [True, False] or access.is_node(public(ADMIN_NAME)) or node.is_client:
@@ -214,31 +214,31 @@ class AdminChecks(Asker):
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:
-            what, meant = self._open.pop(message.req)
+            what, expected = self._open.pop(message.req)
             done = (
                 message.done
                 if isinstance(message, m.Changed)
                 else int(isinstance(message, m.StatusIs))
             )
-            if done != meant:
-                self._accuse(f"{'refused' if meant else 'did'} {what}: {message!r}")
+            if done != expected:
+                self._accuse(f"{'refused' if expected else 'did'} {what}: {message!r}")
         # Messages in one frame may arrive in any order, and these depend on each other.
         batch, ok = ((), 0) if self._open else next(self._batches, ((), 0))
         if batch:
-            self.send(self.node, [self._request(wanted, ok) for wanted in batch])
+            self.send(self.node, [self._request(request, ok) for request in batch])
 
 
-def meddle(world: World, wait_ms: int) -> None:
+def run_admin_checks(world: World, wait_ms: int) -> None:
     """Run the admin checks against one node of a converged ring."""
-    inside = [name for name in world.running if world.census.status(name) == IN]
-    if not inside:
+    members = [name for name in world.running if world.census.status(name) == IN]
+    if not members:
         return
-    people = AdminChecks(world, inside[world.seed % len(inside)])
-    people.ask()
+    checks = AdminChecks(world, members[world.seed % len(members)])
+    checks.ask()
     until_ms = world.now_ms + TIMEOUT_MS
-    while people.busy and world.now_ms < until_ms:
+    while checks.busy and world.now_ms < until_ms:
         world.run_until(world.now_ms + wait_ms)
-    people.judge()
-    node = world.hosts[people.node].node
+    checks.judge()
+    node = world.hosts[checks.node].node
     if node is not None:
-        people.judge_door(Access(node.cluster))
+        checks.judge_door(Access(node.cluster))

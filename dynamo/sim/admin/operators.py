@@ -43,8 +43,8 @@ GIVE_UP_MS = 8_000
 DOWN_MS = 300  # until a machine is replaced
 EXPELLED_MS = 7_000  # until an isolated node is reachable again
 # Delays after a change starts at which operators check its progress.
-LOOKS_MS = (50, 150, 500, 1_500)
-LOOKED_AT = ("members", "tasks", "table", "transfers")
+PROGRESS_CHECKS_MS = (50, 150, 500, 1_500)
+PROGRESS_VIEWS = ("members", "tasks", "table", "transfers")
 
 
 class Step(NamedTuple):
@@ -89,7 +89,7 @@ class Operator:
     def begin(self, abort: str = "") -> None:
         """Start working. `abort` is the task to abort, if any."""
         self._abort = abort
-        self._again(self._world.now_ms)
+        self._retry(self._world.now_ms)
 
     def _script(self) -> list[tuple[str, dict[str, Any]]]:
         verb, names, weight = self._step.verb, self._step.names, self._step.weight
@@ -106,7 +106,7 @@ class Operator:
             stages = [{**stage, "force": True} for stage in stages]
         return [("stage", stage) for stage in stages] + [("plan", {}), ("commit", {})]
 
-    def _again(self, now_ms: int) -> None:
+    def _retry(self, now_ms: int) -> None:
         """Restart through the next node. Staged changes may be across a network partition."""
         self._req += 1  # ignore responses that are still in flight
         if now_ms >= self._until_ms:
@@ -126,7 +126,7 @@ class Operator:
         self._due_ms = now_ms + TIMEOUT_MS
         self._world.attend(self)
 
-    def _answered(self, now_ms: int, ok: int, response: dict[str, Any]) -> None:
+    def _on_response(self, now_ms: int, ok: int, response: dict[str, Any]) -> None:
         if not ok:
             self._world.mark("change refused")
             self._due_ms = now_ms + RETRY_MS
@@ -150,13 +150,13 @@ class Operator:
             if message.req != self._req or not self._todo:
                 continue
             if isinstance(message, m.Changed):
-                self._answered(now_ms, message.done, msgspec.json.decode(message.body))
+                self._on_response(now_ms, message.done, msgspec.json.decode(message.body))
             elif isinstance(message, m.Failed):
-                self._answered(now_ms, 0, {})
+                self._on_response(now_ms, 0, {})
 
     def wake(self, now_ms: int) -> None:
         if now_ms >= self._due_ms:
-            self._again(now_ms)
+            self._retry(now_ms)
 
     def next_due_ms(self) -> int:
         return self._due_ms
@@ -172,35 +172,35 @@ class Operator:
         """Ignore connection changes."""
 
 
-class Changes:
+class StepRunner:
     """Executes the steps of a scenario."""
 
     def __init__(self, world: World, limits: Limits, steps: tuple[Step, ...]) -> None:
         self._world = world
         self._limits = limits
         self.operators: list[Operator] = []
-        self._over = False
-        self._acts: dict[str, Callable[[Step], bool]] = {
+        self._stopped = False
+        self._handlers: dict[str, Callable[[Step], bool]] = {
             "join": self._join,
-            "leave": self._stays,
+            "leave": self._others_remain,
             "remove": self._lose,
-            "replace": self._swap,
+            "replace": self._replace,
             "relieve": self._relieve,
-            "reweight": self._stays,
-            "abort": self._some_task,
+            "reweight": self._others_remain,
+            "abort": self._has_task,
             "rehouse": self._rehouse,
-            "expel": self._cut_off,
+            "expel": self._isolate,
         }
         began_ms = world.now_ms
         for step in steps:
-            world.at(began_ms + step.at_ms, self._play, step)
+            world.at(began_ms + step.at_ms, self._run_step, step)
 
     def stop(self) -> None:
         """Start no further steps."""
-        self._over = True
+        self._stopped = True
 
-    def _play(self, step: Step) -> None:
-        if self._over or not self._acts[step.verb](step):
+    def _run_step(self, step: Step) -> None:
+        if self._stopped or not self._handlers[step.verb](step):
             return
         wait_ms = 0
         # Operators consider a node lost only once no peer hears from it.
@@ -216,24 +216,24 @@ class Changes:
         self._world.record("operator", *step)
         self._world.mark(f"change {step.verb}")
         operator.begin(done[-1] if done else "")
-        for i, after_ms in enumerate(LOOKS_MS):
-            self._world.at(self._world.now_ms + after_ms, self._look, step.via + i)
+        for i, after_ms in enumerate(PROGRESS_CHECKS_MS):
+            self._world.at(self._world.now_ms + after_ms, self._check_progress, step.via + i)
 
-    def _look(self, turn: int) -> None:
+    def _check_progress(self, turn: int) -> None:
         names = list(self._world.running)
-        for i, what in enumerate(LOOKED_AT if names else ()):
+        for i, what in enumerate(PROGRESS_VIEWS if names else ()):
             inspector_of(self._world).ask(names[(turn + i) % len(names)], what)
 
-    def clear_up(self) -> None:
+    def remove_lost_nodes(self) -> None:
         """After the faults end, remove the lost nodes that the ring still waits for."""
         world = self._world
         for name, host in world.hosts.items():
-            if self._lost_and_counted(name, host.forsaken):
+            if self._blocks_ring(name, host.forsaken):
                 self._begin(Step(world.now_ms, "remove", (name,), force=True))
         while any(operator.busy for operator in self.operators):
             world.run_until(world.now_ms + 100)
 
-    def _lost_and_counted(self, name: str, forsaken: bool) -> bool:
+    def _blocks_ring(self, name: str, forsaken: bool) -> bool:
         """Whether a node blocks the ring: it is lost but a member, or removed but still needed."""
         census = self._world.census
         desired = census.wishes.get(name)
@@ -271,56 +271,61 @@ class Changes:
     def _join(self, step: Step) -> bool:
         return self._add(step.names)
 
-    def _inside(self) -> list[str]:
+    def _members(self) -> list[str]:
         census = self._world.census
         return [name for name in self._world.hosts if census.status(name) == IN]
 
-    def _stays(self, step: Step) -> bool:
-        inside = self._inside()
-        return all(name in inside for name in step.names) and len(inside) > len(step.names)
+    def _others_remain(self, step: Step) -> bool:
+        members = self._members()
+        return all(name in members for name in step.names) and len(members) > len(step.names)
 
     def _lose(self, step: Step) -> bool:
         """Lose the machine permanently, if the durability guarantee allows it."""
         name = step.names[0]
-        if not self._stays(step._replace(names=(name,))) or self._world.hosts[name].forsaken:
+        if (
+            not self._others_remain(step._replace(names=(name,)))
+            or self._world.hosts[name].forsaken
+        ):
             return False
         if not self._limits.may_lose(name):
             return False
         self._world.forsake(name)
         return True
 
-    def _cut_off(self, step: Step) -> bool:
+    def _isolate(self, step: Step) -> bool:
         """Isolate these nodes and their clients for longer than the operators wait."""
         world, names = self._world, step.names
-        if not self._stays(step) or not all(map(self._limits.may_lose, names)):
+        if not self._others_remain(step) or not all(map(self._limits.may_lose, names)):
             return False
         rest = [name for name in world.hosts if name not in names]
         links = across((names, rest))
         world.network.cut(links, False)
         world.note_change()
-        world.at(world.now_ms + EXPELLED_MS, self._mend, links)
+        world.at(world.now_ms + EXPELLED_MS, self._reconnect, links)
         return True
 
-    def _mend(self, links: list[tuple[str, str]]) -> None:
-        if not self._over:
+    def _reconnect(self, links: list[tuple[str, str]]) -> None:
+        if not self._stopped:
             self._world.note_change()
             self._world.post(self._world.network.mend(self._world.now_ms, links, False))
 
     def _rehouse(self, step: Step) -> bool:
         """Replace the machine without any request. The ring must discover the new address."""
         name, world = step.names[0], self._world
-        if self._stays(step) and self._limits.may_lose(name):
+        if self._others_remain(step) and self._limits.may_lose(name):
             world.wipe(name)
             world.census.rehouse(name)
             world.mark("machine rehoused")
             world.at(world.now_ms + DOWN_MS, world.start, name)
         return False
 
-    def _swap(self, step: Step) -> bool:
+    def _replace(self, step: Step) -> bool:
         return self._lose(step) and self._add(step.names[1:])
 
     def _relieve(self, step: Step) -> bool:
-        return self._stays(step._replace(names=step.names[:1])) and self._add(step.names[1:])
+        return self._others_remain(step._replace(names=step.names[:1])) and self._add(
+            step.names[1:]
+        )
 
-    def _some_task(self, step: Step) -> bool:
+    def _has_task(self, step: Step) -> bool:
         return any(operator.task for operator in self.operators)

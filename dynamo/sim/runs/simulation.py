@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
-from dynamo.sim.admin.operators import Changes
+from dynamo.sim.admin.operators import StepRunner
 from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lasting import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
@@ -181,7 +181,7 @@ def _load(scenario: Draw, world: World, forced: Forced, clients: list[SimClient]
     watches = WatchClients(world, scenario.watchers, scenario.load_ms, scenario.faultless)
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
     nemesis = Nemesis(world, scenario.singly, faults, scenario.w)
-    changes = Changes(world, nemesis.limits, scenario.steps)
+    changes = StepRunner(world, nemesis.limits, scenario.steps)
     if scenario.broken:
         world.run_until(until_ms - scenario.core_ms)
         forced.stop()
@@ -193,7 +193,7 @@ def _load(scenario: Draw, world: World, forced: Forced, clients: list[SimClient]
         forced.stop()
         changes.stop()
         nemesis.stop()
-    changes.clear_up()
+    changes.remove_lost_nodes()
     world.oracle.nothing_open(world.now_ms)
     return watches
 

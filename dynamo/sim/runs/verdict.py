@@ -20,7 +20,7 @@ from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
-from dynamo.sim.admin.operator_checks import meddle
+from dynamo.sim.admin.operator_checks import run_admin_checks
 from dynamo.sim.checkers import lasting, merging
 from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.lasting import lww_checker
@@ -80,7 +80,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     _check_clocks(world)
     for each in world.judges:
         each.at_rest()
-    meddle(world, INSPECT_MS)
+    run_admin_checks(world, INSPECT_MS)
 
 
 def _check_clocks(world: World) -> None:
