@@ -23,7 +23,7 @@ from dynamo.sim.checkers.lasting import LwwChecker
 from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
-from dynamo.sim.hardware.machine import Disk, Host, PowerCut
+from dynamo.sim.hardware.machine import Disk, Host, SimulatedCrash
 from dynamo.sim.hardware.network import Network, NetworkConditions, across
 from dynamo.sim.runs import verdict
 from tests.support.sim_config import CONFIG
@@ -133,7 +133,7 @@ def test_uncommitted_put_counts_as_stored_where_its_successor_is(
     bench.write((A, 1, [value("a1")]))
     bench.write((A, 2, [value("a2")]))
     bench.disk().doomed = True
-    with pytest.raises(PowerCut):
+    with pytest.raises(SimulatedCrash):
         bench.disk().commit()
     bench.disk().crash()
     bench.disk(1).put(IDS, put_id("a1"), SKEY[:2] + SKEY)

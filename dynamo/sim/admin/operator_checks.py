@@ -19,7 +19,7 @@ from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values import crdt
 from dynamo.sim.admin.inspector import AdminEndpoint
-from dynamo.sim.cluster.census import ADMIN_NAME, public
+from dynamo.sim.cluster.census import ADMIN_NAME, placeholder_key
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 
@@ -184,7 +184,11 @@ class AdminChecks(AdminEndpoint):
 
     @property
     def _values(self) -> dict[str, str]:
-        return {"{me}": self.node, "{new}": public("new"), "{newer}": public("newer")}
+        return {
+            "{me}": self.node,
+            "{new}": placeholder_key("new"),
+            "{newer}": placeholder_key("newer"),
+        }
 
     def _expect(self, what: str, ok: int) -> int:
         self._req += 1
@@ -198,15 +202,21 @@ class AdminChecks(AdminEndpoint):
 
     def judge_door(self, access: Access) -> None:
         """Check authorization directly: simulated connections are unauthenticated (A1, A2)."""
-        admin, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
-        if admin is None or node is None or access.holder(public("new")) is not None:
+        admin, node = (
+            access.holder(placeholder_key(ADMIN_NAME)),
+            access.holder(placeholder_key(self._founder)),
+        )
+        if admin is None or node is None or access.holder(placeholder_key("new")) is not None:
             self._accuse("maps access keys to the wrong holders")
             return
         for request, of_admin, of_node in REQUESTS:
             if (admin.missing_role(request), node.missing_role(request)) != (of_admin, of_node):
                 self._accuse(f"makes the wrong authorization decision for {request}")
-        speak = [access.speaks_for(public(self._founder), x) for x in (self._founder, ADMIN_NAME)]
-        if speak != [True, False] or access.is_node(public(ADMIN_NAME)) or node.is_client:
+        speak = [
+            access.speaks_for(placeholder_key(self._founder), x)
+            for x in (self._founder, ADMIN_NAME)
+        ]
+        if speak != [True, False] or access.is_node(placeholder_key(ADMIN_NAME)) or node.is_client:
             self._accuse("accepts a non-node access key as a node's")
 
     def _accuse(self, what: str) -> None:

@@ -22,7 +22,7 @@ from dynamo.core.cluster.lineage import same_ring
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.sim.cluster.census import CLUSTER
-from dynamo.sim.hardware.agenda import Agenda
+from dynamo.sim.hardware.agenda import EventQueue
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Delivery, Frame, Network, NetworkConditions
 
@@ -49,7 +49,7 @@ class PodScheduler:
         self.nodes: dict[str, Node] = {}
         self.rings: dict[tuple[int, ...], str] = {}  # every ring id so far -> its first holder
         self._hosts: dict[str, Host] = {}  # by peer address
-        self._agenda = Agenda()
+        self._event_queue = EventQueue()
         self._responses: list[m.Message] = []
 
     def start(self, pod: str, name: str = "", config: Config = CONFIG) -> Node:
@@ -108,8 +108,8 @@ class PodScheduler:
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms and not until():
             self.now_ms += TICK_MS
-            while self._agenda.times and self._agenda.times[0] <= self.now_ms:
-                self._agenda.happen(self._agenda.times[0])
+            while self._event_queue.times and self._event_queue.times[0] <= self.now_ms:
+                self._event_queue.run_due(self._event_queue.times[0])
             for host in self._hosts.values():
                 if host.queue or self.nodes[host.name].next_due_ms() <= self.now_ms:
                     self._step(host.name, self._inbox(host))
@@ -151,7 +151,7 @@ class PodScheduler:
 
     def _post(self, deliveries: list[Delivery]) -> None:
         for at_ms, source, target, frame in deliveries:
-            self._agenda.add(at_ms, self._deliver, (source, target, frame))
+            self._event_queue.add(at_ms, self._deliver, (source, target, frame))
 
     def _deliver(self, source: str, target: str, frame: Frame) -> None:
         for host in self._hosts.values():

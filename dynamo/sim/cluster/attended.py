@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 Transmit = Callable[[str, int, int, str, list[Message], bool], None]
 
 
-class Attended:
+class ClientScheduler:
     """Drives the clients of a world: sends their messages and runs their timers."""
 
     def __init__(self, world: World, transmit: Transmit, notice_lost: bool) -> None:

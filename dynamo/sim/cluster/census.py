@@ -31,18 +31,22 @@ CLUSTER = ClusterIdentity("sim", b"a secret of the simulated ring.")
 ADMIN_NAME = "people"
 
 
-def public(of: str) -> str:
+def placeholder_key(of: str) -> str:
     """Return a placeholder public key. Simulated connections are not authenticated."""
     return of.ljust(PUBLIC_CHARS, ".")
 
 
-def keys_of(names: list[str]) -> dict[str, AccessKeyRecord]:
+def initial_keys(names: list[str]) -> dict[str, AccessKeyRecord]:
     """Return a ring's initial access keys: one for each node, and an admin key."""
-    node_keys = {name: AccessKeyRecord(1, (public(name),), (("node", "", ""),)) for name in names}
-    return node_keys | {ADMIN_NAME: AccessKeyRecord(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
+    node_keys = {
+        name: AccessKeyRecord(1, (placeholder_key(name),), (("node", "", ""),)) for name in names
+    }
+    return node_keys | {
+        ADMIN_NAME: AccessKeyRecord(1, (placeholder_key(ADMIN_NAME),), (("admin", "", ""),))
+    }
 
 
-class Census:
+class GlobalView:
     """Host addresses, the ring's merged state, and the creation of nodes."""
 
     def __init__(self, names: Sequence[str], config: Config, zones: Sequence[str]) -> None:
@@ -110,7 +114,7 @@ class Census:
             rng,
             clock_ms,
             () if founds else [at[1:] for at in self.seeds],
-            keys_of([founder.name for founder in self.founders]),
+            initial_keys([founder.name for founder in self.founders]),
         )
 
     def learn(self, node: Node) -> bool:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World
 
 
-class Losses:
+class DiskFaults:
     """Injects data loss into the disks of a world. `World` documents each fault."""
 
     def __init__(self, world: World, new_disk: Callable[[Host], None]) -> None:

@@ -36,11 +36,11 @@ from dynamo.sim.checkers.disks import CHECKERS, ViolationSnapshot, snapshot_viol
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.checkers.trace import Trace
-from dynamo.sim.cluster.attended import Attended
-from dynamo.sim.cluster.census import CLUSTER, Census
+from dynamo.sim.cluster.attended import ClientScheduler
+from dynamo.sim.cluster.census import CLUSTER, GlobalView
 from dynamo.sim.cluster.clones import Clones
-from dynamo.sim.cluster.losses import Losses
-from dynamo.sim.hardware.agenda import Agenda
+from dynamo.sim.cluster.losses import DiskFaults
+from dynamo.sim.hardware.agenda import EventQueue
 from dynamo.sim.hardware.endpoint import Endpoint
 from dynamo.sim.hardware.machine import (
     AFTER_COMMIT,
@@ -50,7 +50,7 @@ from dynamo.sim.hardware.machine import (
     Change,
     Disk,
     Host,
-    PowerCut,
+    SimulatedCrash,
     Snapshot,
 )
 from dynamo.sim.hardware.network import Delivery, Frame, Network
@@ -87,7 +87,7 @@ class World:
         self.config = config
         self.network = network
         self.oracle = oracle
-        self.census = Census(names, config, zones)
+        self.census = GlobalView(names, config, zones)
         self.table = self.census.table
         self.addresses, self.address_of = self.census.addresses, self.census.address_of
         self._rng = random.Random(f"{seed}/hosts")
@@ -95,9 +95,9 @@ class World:
         self._drift = dict(zip(names, drift, strict=False))
         self.hosts = {name: self._host(name) for name in names}
         self.clones = Clones(self)
-        self._losses = Losses(self, self._new_disk)
-        self._attended = Attended(self, self._transmit, notice_lost)
-        self.clients = self._attended.clients
+        self._disk_faults = DiskFaults(self, self._new_disk)
+        self._client_scheduler = ClientScheduler(self, self._transmit, notice_lost)
+        self.clients = self._client_scheduler.clients
         self.uids: dict[bytes, str] = {}  # put id -> the write it belongs to
         self.payloads: dict[bytes, str] = {}  # the same, where a payload does not name its write
         self.thawed_ms = -NEVER_MS  # when a frozen clock last resumed
@@ -122,8 +122,8 @@ class World:
         self._notice_lost = notice_lost
         self._work_ms = work_ms
         self._check_rows_every = check_rows_every * CHECK_EVERY
-        self._agenda = Agenda()
-        self._called: list[Host] = []  # hosts that run at the end of this millisecond
+        self._event_queue = EventQueue()
+        self._runnable: list[Host] = []  # hosts that run at the end of this millisecond
         self._delivery = self._deliver
         self._trace = Trace()
 
@@ -181,23 +181,23 @@ class World:
     def at(self, at_ms: int, call: Callable[..., None], *args: Any) -> None:
         """Schedule `call(*args)` for `at_ms`, after the calls already due then."""
         now_ms = self.now_ms
-        self._agenda.add(at_ms if at_ms > now_ms else now_ms, call, args)
+        self._event_queue.add(at_ms if at_ms > now_ms else now_ms, call, args)
 
     @property
     def next_ms(self) -> int:
         """The time of the next event, or `NEVER_MS` if there is none."""
-        times = self._agenda.times
+        times = self._event_queue.times
         return times[0] if times else NEVER_MS
 
     def run_until(self, until_ms: int) -> None:
         """Run all events that are due up to `until_ms`."""
-        agenda, violations = self._agenda, self.oracle.violations
-        times = agenda.times
+        event_queue, violations = self._event_queue, self.oracle.violations
+        times = event_queue.times
         while times and times[0] <= until_ms:
             now_ms = self.now_ms = times[0]
-            self.events += agenda.happen(now_ms)
-            if self._called:
-                called, self._called = self._called, []
+            self.events += event_queue.run_due(now_ms)
+            if self._runnable:
+                called, self._runnable = self._runnable, []
                 self.events += len(called)
                 for host in called:
                     self._turn(host)
@@ -229,11 +229,11 @@ class World:
         sender = self.clones.names.get(source, source)
         if self._encode_frames:
             body = frames.encode_frame(TAG, sender, boot, sent_ms, messages)
-        life = 0 if again or target not in self.hosts else self.hosts[target].lives
-        frame = Frame(sender, boot, sent_ms, body, life)
+        run_number = 0 if again or target not in self.hosts else self.hosts[target].lives
+        frame = Frame(sender, boot, sent_ms, body, run_number)
         delay_ms = self.network.plain_delay_ms(source, target)
         if delay_ms >= 0:
-            self._agenda.add(self.now_ms + delay_ms, self._delivery, (source, target, frame))
+            self._event_queue.add(self.now_ms + delay_ms, self._delivery, (source, target, frame))
             return
         self.post(self.network.send(self.now_ms, source, target, frame, again))
 
@@ -241,7 +241,7 @@ class World:
         """Schedule the network's deliveries."""
         for at_ms, source, target, frame in deliveries:
             # Callers may pass a frame as a plain tuple.
-            self._agenda.add(at_ms, self._delivery, (source, target, Frame(*frame)))
+            self._event_queue.add(at_ms, self._delivery, (source, target, Frame(*frame)))
 
     def _deliver(self, source: str, target: str, frame: Frame) -> None:
         host = self.hosts.get(target) or self.clones.hosts.get(target)
@@ -260,9 +260,9 @@ class World:
                 host.called = True
                 if self._work_ms:
                     due_ms = self.now_ms + self._work_ms
-                    self._agenda.add(due_ms, self._call, (host, host.lives))
+                    self._event_queue.add(due_ms, self._call, (host, host.lives))
                 else:
-                    self._called.append(host)
+                    self._runnable.append(host)
 
     def _open(self, frame: Frame, allowed: Any) -> Frame | None:
         try:
@@ -283,7 +283,7 @@ class World:
         host.disk.stepping = True
         try:
             host.node = self.census.node(name, host.disk, rng, host.clock(self.now_ms))
-        except (PowerCut, StoreError):
+        except (SimulatedCrash, StoreError):
             self.kill(name)
             self.at(self.now_ms + host.down_ms, self.start, name)
             return
@@ -320,13 +320,13 @@ class World:
     def end(self, name: str) -> None:
         """Shut a node down cleanly, unless its disk fails during the shutdown."""
         host = self.hosts[name]
-        node, well = host.node, False
+        node, clean = host.node, False
         if node is not None and not host.paused:
-            with contextlib.suppress(PowerCut, StoreError):
+            with contextlib.suppress(SimulatedCrash, StoreError):
                 node.close()
-                well = True
+                clean = True
         self.kill(name)
-        if well:
+        if clean:
             host.disk.unclean = False
             self.mark("ended well")
 
@@ -368,9 +368,9 @@ class World:
         host.due_ms = at_ms
         if at_ms < host.timer_ms:
             host.timer_ms = at_ms
-            self.at(at_ms, self._look_at, host)
+            self.at(at_ms, self._on_timer, host)
 
-    def _look_at(self, host: Host) -> None:
+    def _on_timer(self, host: Host) -> None:
         # Most turns are triggered by frames and postpone the next due time. Each host therefore has
         # one timer, which is reset only when it fires too early.
         if host.timer_ms != self.now_ms:
@@ -381,11 +381,11 @@ class World:
                 self._wants_turn(host, host.due_ms)
         elif not host.called:
             host.called = True
-            self._called.append(host)
+            self._runnable.append(host)
 
-    def _call(self, host: Host, life: int) -> None:
-        if life == host.lives:
-            self._called.append(host)
+    def _call(self, host: Host, run_number: int) -> None:
+        if run_number == host.lives:
+            self._runnable.append(host)
 
     def _turn(self, host: Host) -> None:
         node = host.node
@@ -401,13 +401,15 @@ class World:
         try:
             outbox = node.prepare(clock_ms, inbox, now_ms + host.wall_ms)
             outbox += node.commit()
-        except (PowerCut, StoreError) as error:
+        except (SimulatedCrash, StoreError) as error:
             if outbox:
                 self.mark("died with messages ahead")
                 host.doom = ""
                 self._send(host, node, outbox, clock_ms)
-            self.mark("died before commit" if isinstance(error, PowerCut) else "died of its disk")
-            self._die(host)
+            self.mark(
+                "died before commit" if isinstance(error, SimulatedCrash) else "died of its disk"
+            )
+            self._crash(host)
             return
         disk.stepping = False
         if node.cluster.hash != host.seen_hash:
@@ -417,7 +419,7 @@ class World:
         if host.name in self.clones.names:
             self.clones.stepped(host, node)
         elif not self.steps % CHECK_EVERY:
-            self._examine(host, node)
+            self._check_node(host, node)
         if (inbox or outbox) and (self.tracing or self.logging):
             self.record("step", host.name, len(inbox), outbox)
         if outbox or host.doom:
@@ -434,7 +436,7 @@ class World:
     def _inbox(self, host: Host, clock_ms: int) -> list[tuple[Any, Message, int]]:
         inbox: list[tuple[Any, Message, int]] = []
         queue, host.queue = host.queue, []
-        tokens, age_ms = self._attended.tokens, host.ages.age_ms
+        tokens, age_ms = self._client_scheduler.tokens, host.ages.age_ms
         for source, frame in queue:
             token: Any = tokens.get(source)
             if self._encode_frames:
@@ -456,7 +458,7 @@ class World:
                 inbox.append((token, message, sent_at_ms))
         return inbox
 
-    def _examine(self, host: Host, node: Node) -> None:
+    def _check_node(self, host: Host, node: Node) -> None:
         node.check()
         for stepped in self.on_step:
             stepped(host, node)
@@ -475,11 +477,11 @@ class World:
         dies = host.doom if host.doom and host.disk.wrote else ""
         if dies == AFTER_COMMIT:
             self.mark("died after commit")
-            self._die(host)
+            self._crash(host)
             return
         batches: dict[str, list[Message]] = {}
         once: dict[str, None] = {}  # receivers of forwarded client requests
-        named, clones = self._attended.names, self.clones
+        named, clones = self._client_scheduler.names, self.clones
         for target, message in outbox:
             if type(target) is bytes:
                 target = named[target]
@@ -508,14 +510,14 @@ class World:
             self._transmit(host.name, node.boot, clock_ms, target, batch, target not in once)
         if dies:
             self.mark("died while sending")
-            self._die(host)
+            self._crash(host)
         elif self._notice_lost:
             for target in batches:
                 peer = self.hosts.get(target)
                 if peer is not None and peer.node is None:
                     node.on_send_failed(target)
 
-    def _die(self, host: Host) -> None:
+    def _crash(self, host: Host) -> None:
         if host.name in self.clones.names:
             self.clones.end(host.name)
             return
@@ -543,49 +545,49 @@ class World:
 
     def add(self, client: Endpoint) -> None:
         """Register a client."""
-        self._attended.add(client)
+        self._client_scheduler.add(client)
 
     def attend(self, client: Endpoint) -> None:
         """Send the client's outgoing messages and schedule its next timer."""
-        self._attended.attend(client)
+        self._client_scheduler.attend(client)
 
     def tell_clients(self, name: str, up: bool) -> None:
         """Notify clients that a node started or exited. Sockets do not report partitions."""
-        self._attended.notify_clients(name, up)
+        self._client_scheduler.notify_clients(name, up)
 
     # --- disk faults ------------------------------------------------------------------------------
 
     def note_loss(self, name: str) -> None:
         """Record that a disk lost data, so that its node is not blamed for missing rows."""
-        self._losses.note_loss(name)
+        self._disk_faults.note_loss(name)
 
     def wipe(self, name: str) -> None:
         """Kill the node and replace its disk with an empty one. The host keeps its name."""
-        self._losses.wipe(name)
+        self._disk_faults.wipe(name)
 
     def forsake(self, name: str) -> None:
         """Lose a host and its disk permanently."""
-        self._losses.forsake(name)
+        self._disk_faults.forsake(name)
 
     def lose_power(self, name: str, kept: int) -> int:
         """Cut the power, keeping only `kept` unsynced batches. Return the number lost."""
-        return self._losses.lose_power(name, kept)
+        return self._disk_faults.lose_power(name, kept)
 
     def forget(self, name: str, space: int, skey: bytes) -> None:
         """Kill the node and silently remove one row from its disk."""
-        self._losses.forget(name, space, skey)
+        self._disk_faults.forget(name, space, skey)
 
     def rot(self, name: str, space: int, skey: bytes, at: int, bits: int) -> None:
         """Corrupt one byte of a stored record."""
-        self._losses.rot(name, space, skey, at, bits)
+        self._disk_faults.rot(name, space, skey, at, bits)
 
     def block(self, name: str, space: int, start: bytes, end: bytes | None, compacts: str) -> None:
         """Make a range of rows unreadable. See `Disk` for `compacts`."""
-        self._losses.block(name, space, start, end, compacts)
+        self._disk_faults.block(name, space, start, end, compacts)
 
     def take_back(self, name: str, snapshot: Snapshot, told: bool) -> None:
         """Kill the node and roll its disk back. With `told`, it sees an unclean shutdown."""
-        self._losses.take_back(name, snapshot, told)
+        self._disk_faults.take_back(name, snapshot, told)
 
     # --- checkers ---------------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ Snapshot = list[dict[bytes, bytes]]
 Change = tuple[int, bytes, bytes | None]  # space, key, previous value
 
 
-class PowerCut(Exception):
+class SimulatedCrash(Exception):
     """Raised to crash the process, losing uncommitted writes."""
 
 
@@ -83,7 +83,7 @@ class Disk(MemoryStore):
         if self.doomed:
             self.may_have_lost_unsynced = True
             self._notify(self._undo, False)
-            raise PowerCut
+            raise SimulatedCrash
         if self.fsync_fails:
             self._fail_to_sync()
         # The node's response to these flags is now on disk.
@@ -295,7 +295,7 @@ class Host:
         self.queue: list[tuple[str, Frame]] = []
         self.called = False  # it runs once this millisecond's frames have arrived
         self.due_ms = NEVER_MS  # when it needs a turn even if nothing arrives
-        self.timer_ms = NEVER_MS  # its current timer; others in the agenda are obsolete
+        self.timer_ms = NEVER_MS  # its current timer; others in the queue are obsolete
         self.paused = False
         self.froze_ms = -1  # when its monotonic clock was frozen, or -1
         self.doom = ""  # where its next writing step crashes
