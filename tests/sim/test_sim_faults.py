@@ -30,7 +30,7 @@ from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault, links_of, schedule
-from dynamo.sim.failures.limits import Limits
+from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
@@ -526,7 +526,7 @@ def test_simultaneous_disk_losses_are_limited_by_w() -> None:
         cluster = Ring(nodes=5)
         cluster.put("n1")
         cluster.run(200)
-        limits = Limits(cluster.world, w)
+        limits = LossLimits(cluster.world, w)
         for name in ("n4", "n5"):  # the wiped node stays down, so it cannot catch up
             if limits.may_lose(name):
                 cluster.world.wipe(name)
@@ -536,7 +536,7 @@ def test_simultaneous_disk_losses_are_limited_by_w() -> None:
 def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
     cluster = Ring()
     cluster.put()
-    limits = Limits(cluster.world, 2)
+    limits = LossLimits(cluster.world, 2)
     assert limits.may_lose("n1")
     cluster.world.wipe("n1")
     assert not limits.may_lose("n2"), "n1 has not caught up"
@@ -551,12 +551,12 @@ def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
     keys = [ring.full_key(b"sim", b"%d" % i) for i in range(3)]
     for key in keys:
         cluster.put(key=key)
-    limits = Limits(cluster.world, 2)
+    limits = LossLimits(cluster.world, 2)
     storage_keys = [ring.storage_key(key, 4) for key in keys]
     for name, storage_key in zip(("n1", "n2", "n3"), storage_keys, strict=True):
-        assert limits.may_rot(name, storage_key)
+        assert limits.may_corrupt(name, storage_key)
         cluster.world.rot(name, OBJECTS, storage_key, 20, 1)
-    assert not limits.may_rot("n2", storage_keys[0])
+    assert not limits.may_corrupt("n2", storage_keys[0])
     assert not limits.may_lose("n2")
 
 
@@ -564,11 +564,11 @@ def test_row_may_be_lost_only_if_all_other_replicas_have_it() -> None:
     cluster = Ring()
     cluster.world.doom("n1", "after commit", 5_000)
     cluster.put("n1")
-    limits = Limits(cluster.world, 2)
+    limits = LossLimits(cluster.world, 2)
     assert not limits.may_forget("n1", OBJECTS, SKEY)
     cluster = Ring()
     cluster.put("n1")
-    assert Limits(cluster.world, 2).may_forget("n1", OBJECTS, SKEY)
+    assert LossLimits(cluster.world, 2).may_forget("n1", OBJECTS, SKEY)
 
 
 def test_silent_rollback_is_allowed_only_if_the_node_issued_no_dots_since() -> None:
@@ -577,9 +577,9 @@ def test_silent_rollback_is_allowed_only_if_the_node_issued_no_dots_since() -> N
     snapshots = {name: cluster.disk(name).snapshot() for name in ("n1", "n2")}
     cluster.put("n1")
     cluster.run(100)
-    limits = Limits(cluster.world, 2)
-    assert not limits.may_relapse("n1", snapshots["n1"])
-    assert limits.may_relapse("n2", snapshots["n2"])
+    limits = LossLimits(cluster.world, 2)
+    assert not limits.may_roll_back("n1", snapshots["n1"])
+    assert limits.may_roll_back("n2", snapshots["n2"])
 
 
 def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remains() -> None:
@@ -590,7 +590,7 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
     """
     world = Ring(nodes=6, config=replace(CONFIG, n=4)).world
     first, second = world.table.owners(0)[:2]
-    changes = StepRunner(world, Limits(world, 3), (Step(0, "remove", (first,)),))
+    changes = StepRunner(world, LossLimits(world, 3), (Step(0, "remove", (first,)),))
     world.run_until(world.now_ms + 1)
     world.forsake(second)
     world.run_until(world.now_ms + 1_000)

@@ -34,7 +34,7 @@ from dynamo.core.safety.paxos import replicas_needed
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
-from dynamo.sim.failures.limits import Limits
+from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.network import Frame, across
 
 TIMEOUT_MS = 600
@@ -175,7 +175,7 @@ class Operator:
 class StepRunner:
     """Executes the steps of a scenario."""
 
-    def __init__(self, world: World, limits: Limits, steps: tuple[Step, ...]) -> None:
+    def __init__(self, world: World, limits: LossLimits, steps: tuple[Step, ...]) -> None:
         self._world = world
         self._limits = limits
         self.operators: list[Operator] = []

@@ -79,7 +79,7 @@ DISKS = (
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
 # Injected only on request: the first is beyond the guarantees, and the second has its own profile.
-BEYOND = ("restore", "clone")
+ON_REQUEST = ("restore", "clone")
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 

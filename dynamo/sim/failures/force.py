@@ -334,7 +334,7 @@ OF_PURGES: dict[str, Point] = {
 Chances = Sequence[tuple[str, float]]
 
 
-class Forced:
+class ForcedBranches:
     """A context manager that forces the points in `chances`, until it exits or `stop` is called."""
 
     def __init__(self, world: Marked, chances: Chances) -> None:
@@ -347,7 +347,7 @@ class Forced:
         """Stop forcing all points."""
         self._on = False
 
-    def __enter__(self) -> Forced:
+    def __enter__(self) -> ForcedBranches:
         for name, chance in self._chances:
             point = {**POINTS, **OF_TREES, **OF_MOVES, **OF_PURGES}[name]
             real = getattr(point.owner, point.method)

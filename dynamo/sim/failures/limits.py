@@ -27,10 +27,10 @@ from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
 
-NO_LIFE = Boot(0, 0)
+NO_BOOT = Boot(0, 0)
 
 
-class Limits:
+class LossLimits:
     """Tracks injected data loss and decides whether the guarantee allows more."""
 
     def __init__(self, world: World, w: int) -> None:
@@ -55,7 +55,7 @@ class Limits:
         worst = max((len({**self._lost, **hosts}) for hosts in self._rows.values()), default=0)
         return max(worst, len(self._lost))
 
-    def may_rot(self, name: str, storage_key: bytes) -> bool:
+    def may_corrupt(self, name: str, storage_key: bytes) -> bool:
         """Return whether one key's row may be corrupted on this disk."""
         hosts = self._rows.setdefault(storage_key, {})
         unseen = len({**self._lost, **hosts})
@@ -84,16 +84,16 @@ class Limits:
     # --- undetectable losses ----------------------------------------------------------------------
 
     @property
-    def _one_answers(self) -> bool:
+    def _one_replica_reads(self) -> bool:
         """Return whether a single replica, possibly the one that lost data, can serve a read."""
         copies = min(self._world.config.n, len(self._world.hosts))
         return (self._world.config.r or quorum(copies)) < 2
 
     @property
-    def _one_may_do(self) -> bool:
-        """Like `_one_answers`, or W is all replicas, so a client can safely read with R=1."""
+    def _one_replica_suffices(self) -> bool:
+        """Like `_one_replica_reads`, or W is all replicas, so a client can safely read with R=1."""
         copies = min(self._world.config.n, len(self._world.hosts))
-        return self._one_answers or (self._world.config.w or quorum(copies)) >= copies
+        return self._one_replica_reads or (self._world.config.w or quorum(copies)) >= copies
 
     def may_forget(self, name: str, space: int, storage_key: bytes) -> bool:
         """Return whether a row may vanish, which requires all other replicas to hold it.
@@ -103,7 +103,7 @@ class Limits:
         record = self._world.hosts[name].disk.peek(space, storage_key)
         if record is None:
             return True
-        if self._one_may_do:
+        if self._one_replica_suffices:
             return False
         if not self._all_others_hold(name, storage_key, self._held(name, storage_key)):
             return False
@@ -114,17 +114,17 @@ class Limits:
         """Return whether all other nodes can detect that this snapshot is outdated."""
         then = int.from_bytes(old[META].get(b"boot", b""), "big")
         others = [host for other, host in self._world.hosts.items() if other != name]
-        return not self._one_answers and all(
-            host.node is not None and host.node.cluster.boots.get(name, NO_LIFE).number > then
+        return not self._one_replica_reads and all(
+            host.node is not None and host.node.cluster.boots.get(name, NO_BOOT).number > then
             for host in others
             if not host.forsaken
         )
 
-    def may_relapse(self, name: str, old: Snapshot) -> bool:
+    def may_roll_back(self, name: str, old: Snapshot) -> bool:
         """Return whether the disk may be silently rolled back (see the module docstring)."""
         disk = self._world.hosts[name].disk
         changed: dict[bytes, None] = {}
-        if self._one_may_do:
+        if self._one_replica_suffices:
             return False
         for space in (OBJECTS, HINTS):
             for storage_key in dict.fromkeys((*old[space], *(key for key, _ in disk.scan(space)))):

@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable
 from dynamo.core.base.spaces import EXPIRY, HINTS, IDS, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
-from dynamo.sim.failures.faults import BEYOND, CUTS, KINDS, Fault, links_of
-from dynamo.sim.failures.limits import Limits
+from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, Fault, links_of
+from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING, Disk, Snapshot
 from dynamo.sim.hardware.network import across
 
-POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
-ENDS_WELL = 4  # one in this many kills is a clean shutdown
+CRASH_POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
+CLEAN_SHUTDOWN_EVERY = 4  # one in this many kills is a clean shutdown
 CLONE_MS = 1_500
-ROT_TRIES = 8  # records examined to find one that may be corrupted
+CORRUPT_TRIES = 8  # records examined to find one that may be corrupted
 BLOCK_ROWS = (1, 3, 10, 40)  # maximum rows in one block
 
 
@@ -36,12 +36,12 @@ class Nemesis:
     ) -> None:
         self._world = world
         self._singly = singly
-        self.limits = Limits(world, w)
-        self._over = False
-        self.played = dict.fromkeys((*KINDS, *BEYOND), 0)
-        self._acts: dict[str, Callable[[Fault], bool]] = {
+        self.limits = LossLimits(world, w)
+        self._stopped = False
+        self.injected = dict.fromkeys((*KINDS, *ON_REQUEST), 0)
+        self._handlers: dict[str, Callable[[Fault], bool]] = {
             **dict.fromkeys(CUTS, self._cut),
-            **dict.fromkeys(POINTS, self._doom),
+            **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
             "flap": self._flap,
             "swizzle": self._swizzle,
             "slow": self._slow,
@@ -56,7 +56,7 @@ class Nemesis:
             "relapse": self._copy,
             "power": self._power,
             "forget": self._forget,
-            "rot": self._rot,
+            "rot": self._corrupt,
             "block": self._block,
             "unreadable": self._arm,
             "fsync": self._arm,
@@ -70,29 +70,29 @@ class Nemesis:
     def add(self, faults: Iterable[Fault]) -> None:
         """Schedule more faults. Their `at_ms` is in world time."""
         for fault in faults:
-            self._world.at(fault.at_ms, self._play, fault)
+            self._world.at(fault.at_ms, self._inject, fault)
 
     def stop(self) -> None:
         """Stop injecting faults, and heal the world."""
-        self._over = True
+        self._stopped = True
         self._world.heal()
 
-    def _play(self, fault: Fault) -> None:
-        if self._over:
+    def _inject(self, fault: Fault) -> None:
+        if self._stopped:
             return
-        if self._acts[fault.kind](fault):
+        if self._handlers[fault.kind](fault):
             self._note(fault)
 
     def _note(self, fault: Fault) -> None:
-        self.played[fault.kind] += 1
+        self.injected[fault.kind] += 1
         self._world.mark(f"fault {fault.kind}")
         self._world.record("fault", *fault[1:])
 
     def _later(self, ms: int, call: Callable[..., None], *args: object) -> None:
-        self._world.at(self._world.now_ms + ms, self._unless_over, call, *args)
+        self._world.at(self._world.now_ms + ms, self._unless_stopped, call, *args)
 
-    def _unless_over(self, call: Callable[..., None], *args: object) -> None:
-        if not self._over:
+    def _unless_stopped(self, call: Callable[..., None], *args: object) -> None:
+        if not self._stopped:
             call(*args)
 
     def _rng(self, fault: Fault) -> random.Random:
@@ -105,14 +105,14 @@ class Nemesis:
         if not links:
             return False
         self._stop_links(links, fault.hold)
-        self._later(fault.for_ms, self._mend, links, fault.hold)
+        self._later(fault.for_ms, self._restore_links, links, fault.hold)
         return True
 
     def _stop_links(self, links: list[tuple[str, str]], hold: bool) -> None:
         self._world.network.cut(links, hold)
         self._world.note_change()
 
-    def _mend(self, links: list[tuple[str, str]], hold: bool) -> None:
+    def _restore_links(self, links: list[tuple[str, str]], hold: bool) -> None:
         world = self._world
         world.note_change()
         world.post(world.network.mend(world.now_ms, links, hold))
@@ -121,7 +121,9 @@ class Nemesis:
         links = links_of(fault.kind, fault.groups)
         for at_ms in range(0, fault.for_ms, fault.amount_ms):
             self._later(at_ms, self._stop_links, links, fault.hold)
-            self._later(at_ms + max(1, fault.amount_ms // 2), self._mend, links, fault.hold)
+            self._later(
+                at_ms + max(1, fault.amount_ms // 2), self._restore_links, links, fault.hold
+            )
         return True
 
     def _swizzle(self, fault: Fault) -> bool:
@@ -137,7 +139,7 @@ class Nemesis:
         for i, name in enumerate(stopping):
             self._later(i * step_ms, self._stop_links, links[name], fault.hold)
         for i, name in enumerate(opening, len(stopping)):
-            self._later(i * step_ms, self._mend, links[name], fault.hold)
+            self._later(i * step_ms, self._restore_links, links[name], fault.hold)
         return True
 
     def _slow(self, fault: Fault) -> bool:
@@ -161,7 +163,7 @@ class Nemesis:
     def _kill(self, fault: Fault) -> bool:
         if not self._up(fault.host):
             return False
-        if fault.kind == "kill" and fault.for_ms % ENDS_WELL == 0:
+        if fault.kind == "kill" and fault.for_ms % CLEAN_SHUTDOWN_EVERY == 0:
             self._world.end(fault.host)
         else:
             self._world.kill(fault.host)
@@ -188,10 +190,10 @@ class Nemesis:
             self._kill(fault._replace(host=name))
         return True
 
-    def _doom(self, fault: Fault) -> bool:
+    def _crash_in_step(self, fault: Fault) -> bool:
         if not self._up(fault.host):
             return False
-        self._world.doom(fault.host, POINTS[fault.kind], fault.for_ms)
+        self._world.doom(fault.host, CRASH_POINTS[fault.kind], fault.for_ms)
         return True
 
     def _pause(self, fault: Fault) -> bool:
@@ -214,16 +216,16 @@ class Nemesis:
     def _copy(self, fault: Fault) -> bool:
         """Snapshot the disk now, and restore it later."""
         disk = self._world.hosts[fault.host].disk
-        self._later(fault.for_ms, self._take_back, fault, disk, disk.snapshot())
+        self._later(fault.for_ms, self._roll_back, fault, disk, disk.snapshot())
         return fault.kind != "relapse"  # a relapse counts only if the restore is allowed
 
-    def _take_back(self, fault: Fault, disk: Disk, snapshot: Snapshot) -> None:
+    def _roll_back(self, fault: Fault, disk: Disk, snapshot: Snapshot) -> None:
         world, limits = self._world, self.limits
         if world.hosts[fault.host].disk is not disk:
             return
         if fault.kind == "relapse":
             remembered = limits.is_remembered(fault.host, snapshot) and limits.may_lose(fault.host)
-            if not remembered and not limits.may_relapse(fault.host, snapshot):
+            if not remembered and not limits.may_roll_back(fault.host, snapshot):
                 return
             if remembered:
                 world.mark("old disk that others can tell")
@@ -259,13 +261,13 @@ class Nemesis:
         world.at(world.now_ms + fault.for_ms, world.start, fault.host)
         return True
 
-    def _rot(self, fault: Fault) -> bool:
+    def _corrupt(self, fault: Fault) -> bool:
         world, rng = self._world, self._rng(fault)
 
-        def may_rot(name: str, space: int, storage_key: bytes) -> bool:
-            return self.limits.may_rot(name, storage_key)
+        def may_corrupt(name: str, space: int, storage_key: bytes) -> bool:
+            return self.limits.may_corrupt(name, storage_key)
 
-        chosen = self._some_row(fault, may_rot)
+        chosen = self._some_row(fault, may_corrupt)
         if chosen is None:
             return False
         # One time in four, corrupt the checksum itself, which makes the row equally unusable.
@@ -283,7 +285,7 @@ class Nemesis:
         first = past = rng.randrange(len(rows))
         most = first + rng.choice(BLOCK_ROWS)
         while past < min(most, len(rows)) and (
-            space in (IDS, EXPIRY) or self.limits.may_rot(name, rows[past])
+            space in (IDS, EXPIRY) or self.limits.may_corrupt(name, rows[past])
         ):
             past += 1
         if past == first:
@@ -304,7 +306,7 @@ class Nemesis:
             for space in (OBJECTS, HINTS)
             for storage_key, _ in disk.scan(space)
         ]
-        for _ in range(min(ROT_TRIES, len(rows))):
+        for _ in range(min(CORRUPT_TRIES, len(rows))):
             space, storage_key = rows[rng.randrange(len(rows))]
             if may(fault.host, space, storage_key):
                 return space, storage_key

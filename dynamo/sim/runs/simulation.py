@@ -30,7 +30,7 @@ from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
-from dynamo.sim.failures.force import Forced
+from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import verdict
@@ -108,7 +108,7 @@ def run(
         world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
     clients: list[SimClient] = []
-    with Recall(), Forced(world, scenario.forced) as forced:
+    with Recall(), ForcedBranches(world, scenario.forced) as forced:
         try:
             watches = _load(scenario, world, forced, clients)
             rested_ms = _rest(scenario, world)
@@ -158,7 +158,9 @@ def faults_of(scenario: Draw) -> tuple[Fault, ...]:
     )
 
 
-def _load(scenario: Draw, world: World, forced: Forced, clients: list[SimClient]) -> WatchClients:
+def _load(
+    scenario: Draw, world: World, forced: ForcedBranches, clients: list[SimClient]
+) -> WatchClients:
     """Run the clients through the fault and liveness phases, until all have finished."""
     for name in scenario.names:
         world.start(name)
