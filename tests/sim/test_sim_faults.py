@@ -34,7 +34,7 @@ from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
-from dynamo.sim.runs.endure import Endure
+from dynamo.sim.runs.endure import LivenessPhase
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.wording import fault_in_words
@@ -700,15 +700,15 @@ def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.Mon
 def test_permanent_failures_leave_every_partition_enough_replicas() -> None:
     cluster = Ring(nodes=3)
     scenario = with_broken(("n1", "dead"), ("n2", "dead"), nodes=3)
-    endure = Endure(scenario, cluster.world)
-    endure.begin()
-    assert list(endure.how) == ["n1"]
+    phase = LivenessPhase(scenario, cluster.world)
+    phase.begin()
+    assert list(phase.broken) == ["n1"]
     cluster = Ring(nodes=3)
     cluster.world.wipe("n2")
     cluster.world.start("n2")
-    endure = Endure(scenario, cluster.world)
-    endure.begin()
-    assert endure.core == ["n1", "n3"] or not endure.how, "n2 does not count toward reads yet"
+    phase = LivenessPhase(scenario, cluster.world)
+    phase.begin()
+    assert phase.core == ["n1", "n3"] or not phase.broken, "n2 does not count toward reads yet"
 
 
 # --- Profiles -------------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from dynamo.sim.campaigns.tally import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import regress
 from dynamo.sim.runs.profiles import Draw, short
-from dynamo.sim.runs.regress import NotARegression, Regression
+from dynamo.sim.runs.regress import Regression, RegressionFileError
 from dynamo.sim.runs.shrink import Shrinker, Trial
 from dynamo.sim.runs.simulation import faults_of, run
 
@@ -104,7 +104,7 @@ def test_invalid_regression_file_is_rejected_with_a_reason(
 ) -> None:
     text = regress.write(a_regression())
     assert change(text) != text
-    with pytest.raises(NotARegression, match=complaint) as caught:
+    with pytest.raises(RegressionFileError, match=complaint) as caught:
         regress.read(change(text), "a.json")
     assert str(caught.value).startswith("a.json is")
 

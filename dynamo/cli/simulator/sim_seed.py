@@ -67,7 +67,7 @@ def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
         return Job(what, bug.profile_for(profile), bug_name, bug.draw(what, profile))
     try:
         regression = regress.read(read_text(what), str(what))
-    except (regress.NotARegression, EncodingError) as error:
+    except (regress.RegressionFileError, EncodingError) as error:
         raise click.UsageError(str(error)) from None
     return Job(
         regression.draw.seed, regression.draw.profile, bug_name or regression.plant, regression.draw

@@ -34,21 +34,21 @@ from dynamo.sim.runs.profiles import Draw
 
 FLAP_MS = 250
 SERVE_MS = 4_000
-ACTS = 8  # actions sent to each node of the core
+ACTIONS = 8  # actions sent to each node of the core
 
 
-class Endure:
+class LivenessPhase:
     """Breaks some hosts for the liveness phase and checks the others."""
 
     def __init__(self, scenario: Draw, world: World) -> None:
         self._scenario = scenario
         self._world = world
-        self._over = False
-        self.how: dict[str, str] = {}  # the hosts that stay broken
+        self._stopped = False
+        self.broken: dict[str, str] = {}  # the hosts that stay broken
 
     @property
     def core(self) -> list[str]:
-        return [name for name in self._world.hosts if name not in self.how]
+        return [name for name in self._world.hosts if name not in self.broken]
 
     # --- choosing -----------------------------------------------------------------------------
 
@@ -61,12 +61,12 @@ class Endure:
                 host.disk.stepping = False
         for name, how in self._scenario.broken:
             if name in self._world.hosts and self._can_spare(name):
-                self.how[name] = how
-        for name, how in self.how.items():
+                self.broken[name] = how
+        for name, how in self.broken.items():
             self._break(name, how)
             self._world.mark(f"broken for ever: {how}")
             self._world.record("fault", how, name, "for ever")
-        return bool(self.how)
+        return bool(self.broken)
 
     def _can_spare(self, name: str) -> bool:
         world = self._world
@@ -112,7 +112,7 @@ class Endure:
 
     def _flap(self, links: list[tuple[str, str]], cut: bool) -> None:
         world = self._world
-        if self._over:
+        if self._stopped:
             return
         world.note_change()
         if cut:
@@ -123,7 +123,7 @@ class Endure:
 
     # --- checking -----------------------------------------------------------------------------
 
-    def agree(self, patience_ms: int) -> None:
+    def await_convergence(self, limit_ms: int) -> None:
         """Wait for the core to converge on its own."""
         world, core = self._world, self.core
         began_ms = world.now_ms
@@ -133,9 +133,9 @@ class Endure:
             if not number:
                 world.mark("the core came to rest without the others")
                 return
-            if world.now_ms - began_ms > patience_ms:
+            if world.now_ms - began_ms > limit_ms:
                 world.oracle.accuse(
-                    number, b"", f"{self} is not at rest after {patience_ms} ms: {why}"
+                    number, b"", f"{self} is not at rest after {limit_ms} ms: {why}"
                 )
                 return
 
@@ -148,7 +148,7 @@ class Endure:
         keys = max(
             (profile.keys for profile in self._scenario.habits if profile is not None), default=1
         )
-        askers = []
+        clients = []
         for name in self.core:
             profile = ClientProfile(
                 weights={"cold": 1, "read": 2},
@@ -157,37 +157,37 @@ class Endure:
                 timeout_ms=SERVE_MS // 2,
                 tries=12,
                 pinned=name,
-                acts=ACTS,
+                acts=ACTIONS,
             )
             rng = random.Random(f"{world.seed}/core/{name}")
-            asker = SimClient(f"core-{name}", profile, world, rng, until_ms)
+            client = SimClient(f"core-{name}", profile, world, rng, until_ms)
             # Its only seed is the node under test. Each dead seed would cost 100 ms, and a request
             # may have only 300.
-            asker.engine = Engine([world.address_of[name]], rng)
-            askers.append(asker)
-            asker.begin(world.now_ms + 1, choose)
+            client.engine = Engine([world.address_of[name]], rng)
+            clients.append(client)
+            client.begin(world.now_ms + 1, choose)
         world.run_until(until_ms + SERVE_MS // 2)
         # A tiny table fills with writes that wait for a deaf node, which is heard and so considered
         # UP. OVERLOADED is then correct. With lost frames, a quorum may not respond within 200 ms:
         # a get fails, and a put's outcome is unknown. So is that of a put admitted to such a table
         # with little time left.
         config = world.config
-        cramped = has_tiny_tables(config)
-        hard = cramped or not world.network.is_clear()
+        tiny_tables = has_tiny_tables(config)
+        hard = tiny_tables or not world.network.is_clear()
         hasty = hard and config.timeout_ms_max < SERVE_MS // 4
-        for asker in askers:
-            if (asker.counts[FAIL] and not (cramped or hasty)) or (
-                asker.counts[INFO] and not hasty
+        for client in clients:
+            if (client.counts[FAIL] and not (tiny_tables or hasty)) or (
+                client.counts[INFO] and not hasty
             ):
                 world.oracle.accuse(
-                    "I13", b"", f"{self} did not serve {asker.name}: {asker.counts}"
+                    "I13", b"", f"{self} did not serve {client.name}: {client.counts}"
                 )
 
     def end(self) -> None:
         """End the phase and heal the world."""
-        self._over = True
+        self._stopped = True
         self._world.heal()
 
     def __str__(self) -> str:
-        rest = ", ".join(f"{name} {how}" for name, how in self.how.items())
+        rest = ", ".join(f"{name} {how}" for name, how in self.broken.items())
         return f"the core of {', '.join(self.core)} (permanently broken: {rest})"

@@ -18,12 +18,12 @@ CALM = ("kill", "before", "after", "sending", "pause", "slow", "unreadable", "fs
 VERBS = ("join", "join", "leave", "leave", "remove", "replace", "relieve", "reweight")
 
 
-class Growth:
+class StepGenerator:
     """Generates steps, tracking the expected members and the next unused name."""
 
     def __init__(self, rng: random.Random, names: list[str], load_ms: int, copies: int) -> None:
         self._rng = rng
-        self._there = list(names)
+        self._members = list(names)
         self._next = len(names) + 1
         self._load_ms = load_ms
         self._least = copies
@@ -31,7 +31,7 @@ class Growth:
 
     def draw(self) -> tuple[Step, ...]:
         """Generate the steps of a seed, in time order."""
-        kinds = (self._recipe, self._moves, self._moves, self._crossing, self._regret)
+        kinds = (self._join_then_leave, self._moves, self._moves, self._concurrent, self._aborted)
         self._rng.choice(kinds)()
         return tuple(sorted(self.steps))
 
@@ -42,22 +42,22 @@ class Growth:
         via = self._rng.randrange(NODES_MAX)
         self.steps.append(Step(at_ms, verb, names, via, weight))
 
-    def _fresh(self) -> str:
+    def _new_name(self) -> str:
         name = f"n{self._next}"
         self._next += 1
-        self._there.append(name)
+        self._members.append(name)
         return name
 
     def _leaver(self) -> str:
-        name = self._rng.choice(self._there)
-        self._there.remove(name)
+        name = self._rng.choice(self._members)
+        self._members.remove(name)
         return name
 
-    def _recipe(self) -> None:
+    def _join_then_leave(self) -> None:
         first, second = self._at(0.2), self._at(0.5)
-        newcomers = (self._fresh(), self._fresh())
+        newcomers = (self._new_name(), self._new_name())
         self._add(first, "join", newcomers)
-        leavers = tuple(self._rng.sample(self._there[:-2], 2)) if len(self._there) > 4 else ()
+        leavers = tuple(self._rng.sample(self._members[:-2], 2)) if len(self._members) > 4 else ()
         if leavers:
             self._add(first + second, "leave", leavers)
 
@@ -69,25 +69,25 @@ class Growth:
 
     def _move(self, at_ms: int) -> None:
         verb = self._rng.choice(VERBS)
-        few = len(self._there) <= self._least
+        few = len(self._members) <= self._least
         if verb == "reweight":
             weight = self._rng.choice((1, 2, 3))
-            self._add(at_ms, verb, (self._rng.choice(self._there),), weight)
+            self._add(at_ms, verb, (self._rng.choice(self._members),), weight)
         elif verb in ("replace", "relieve"):
             old = self._leaver()
-            self._add(at_ms, verb, (old, self._fresh()))
+            self._add(at_ms, verb, (old, self._new_name()))
         elif (verb == "join" or few) and self._next <= NODES_MAX:
-            self._add(at_ms, "join", (self._fresh(),))
+            self._add(at_ms, "join", (self._new_name(),))
         elif not few:
             self._add(at_ms, "leave" if verb == "join" else verb, (self._leaver(),))
 
-    def _crossing(self) -> None:
+    def _concurrent(self) -> None:
         at_ms = self._at(0.4)
         for _ in range(2):
             self._move(at_ms + self._rng.choice((0, 0, 30, 300)))
         self._move(at_ms + self._at(0.3))
 
-    def _regret(self) -> None:
+    def _aborted(self) -> None:
         at_ms = self._at(0.3)
         self._move(at_ms)
         self._add(at_ms + self._rng.choice((20, 100, 500, 2_000)), "abort", ())

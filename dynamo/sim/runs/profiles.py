@@ -297,7 +297,7 @@ def membership(seed: int) -> Draw:
         transfer_bytes_per_s=rng.choice((20_000, 1 << 25)),
     )
     load_ms = rng.choice((6_000, 10_000, 15_000))
-    steps = growth.Growth(rng, scenario.names, load_ms, n).draw()
+    steps = growth.StepGenerator(rng, scenario.names, load_ms, n).draw()
     return replace(
         scenario,
         config=config,
@@ -446,8 +446,8 @@ def _deleting(rng: random.Random, client: ClientProfile) -> ClientProfile:
 def clones(seed: int) -> Draw:
     """Clones of nodes, combined with crashes and network faults."""
     scenario, rng = short(seed), random.Random(f"{seed}/clones")
-    patience_ms = scenario.config.probe_timeout_ms + 200
-    config = replace(scenario.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
+    suspicion_ms = scenario.config.probe_timeout_ms + 200
+    config = replace(scenario.config, n=3, r=0, w=0, suspicion_ms=suspicion_ms, gossip_ms=100)
     late = NetworkConditions(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
     return replace(
         scenario,

@@ -13,8 +13,8 @@ from typing import Any
 from dynamo.core.cluster import ring
 from dynamo.core.values import context, dvv
 
-KEPT = 4_096  # results per function
-RECALLED: tuple[tuple[Any, str], ...] = (
+CACHE_SIZE = 4_096  # results per function
+PURE_FUNCTIONS: tuple[tuple[Any, str], ...] = (
     (ring, "storage_key"),
     (ring, "partition_of"),
     (dvv, "decode"),
@@ -22,15 +22,15 @@ RECALLED: tuple[tuple[Any, str], ...] = (
 )
 
 
-class Recall:
-    """A context manager that memoizes the functions in `RECALLED`."""
+class Memoized:
+    """A context manager that memoizes the functions in `PURE_FUNCTIONS`."""
 
-    def __enter__(self) -> Recall:
-        self._real = [getattr(module, name) for module, name in RECALLED]
-        for (module, name), real in zip(RECALLED, self._real, strict=True):
-            setattr(module, name, lru_cache(KEPT)(real))
+    def __enter__(self) -> Memoized:
+        self._real = [getattr(module, name) for module, name in PURE_FUNCTIONS]
+        for (module, name), real in zip(PURE_FUNCTIONS, self._real, strict=True):
+            setattr(module, name, lru_cache(CACHE_SIZE)(real))
         return self
 
     def __exit__(self, *error: object) -> None:
-        for (module, name), real in zip(RECALLED, self._real, strict=True):
+        for (module, name), real in zip(PURE_FUNCTIONS, self._real, strict=True):
             setattr(module, name, real)

@@ -36,7 +36,7 @@ CLEAN = "clean"
 COLUMNS = 100
 
 
-class NotARegression(ValueError):
+class RegressionFileError(ValueError):
     """An invalid regression file. The message says what is wrong and what is allowed."""
 
 
@@ -74,14 +74,14 @@ def from_plain(given: object) -> Draw:
     try:
         return msgspec.convert(given, Draw)
     except msgspec.ValidationError as error:
-        raise NotARegression(f"the scenario is not valid for this version: {error}") from None
+        raise RegressionFileError(f"the scenario is not valid for this version: {error}") from None
 
 
 def _nothing_unknown(where: str, given: Mapping[str, Any], kind: type[Any]) -> None:
     known = [field.name for field in fields(kind)]
     strange = [name for name in given if name not in known]
     if strange:
-        raise NotARegression(
+        raise RegressionFileError(
             f"{where} has {', '.join(map(repr, strange))}, which this version does not know; "
             f"it knows {', '.join(known)}"
         )
@@ -98,21 +98,21 @@ def write(regression: Regression) -> str:
 
 
 def read(text: str, name: str = "the file") -> Regression:
-    """Parse a regression file. Raises NotARegression, which names the file and the problem."""
+    """Parse a regression file. Raises RegressionFileError, which names the file and the problem."""
     try:
         given = json.loads(text)
     except ValueError as error:
-        raise NotARegression(f"{name} is not JSON: {error}") from None
+        raise RegressionFileError(f"{name} is not JSON: {error}") from None
     if not isinstance(given, dict) or "draw" not in given:
-        raise NotARegression(
+        raise RegressionFileError(
             f'{name} is not a regression file: it must be an object with "draw", "violated", '
             '"sentence", "found" and "date", as written by `dynamo sim shrink SEED --out FILE`'
         )
     try:
         _nothing_unknown("it", given, Regression)
         return msgspec.convert({**given, "draw": from_plain(given["draw"])}, Regression)
-    except (NotARegression, msgspec.ValidationError) as error:
-        raise NotARegression(f"{name} is not a regression file: {error}") from None
+    except (RegressionFileError, msgspec.ValidationError) as error:
+        raise RegressionFileError(f"{name} is not a regression file: {error}") from None
 
 
 def _pretty(thing: Any, indent: str) -> str:

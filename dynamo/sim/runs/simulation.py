@@ -34,9 +34,9 @@ from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import verdict
-from dynamo.sim.runs.endure import Endure
+from dynamo.sim.runs.endure import LivenessPhase
 from dynamo.sim.runs.profiles import Draw, draw
-from dynamo.sim.runs.recall import Recall
+from dynamo.sim.runs.recall import Memoized
 from dynamo.sim.runs.story import tell
 
 __all__ = ["Draw", "Report", "draw", "faults_of", "run"]
@@ -108,12 +108,12 @@ def run(
         world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
     clients: list[SimClient] = []
-    with Recall(), ForcedBranches(world, scenario.forced) as forced:
+    with Memoized(), ForcedBranches(world, scenario.forced) as forced:
         try:
             watches = _load(scenario, world, forced, clients)
-            rested_ms = _rest(scenario, world)
+            rested_ms = _await_convergence(scenario, world)
             watches.check()
-            verdict.check_all(world, lambda: _rest(scenario, world), scenario.rest_ms)
+            verdict.check_all(world, lambda: _await_convergence(scenario, world), scenario.rest_ms)
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too
@@ -189,7 +189,7 @@ def _load(
         forced.stop()
         changes.stop()
         nemesis.stop()
-        _detector(scenario, world, until_ms)
+        _liveness_phase(scenario, world, until_ms)
     else:
         _drain(world, until_ms)
         forced.stop()
@@ -212,17 +212,17 @@ def _drain(world: World, until_ms: int) -> None:
             return
 
 
-def _detector(scenario: Draw, world: World, until_ms: int) -> None:
-    endure = Endure(scenario, world)
-    alone = endure.begin()
+def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
+    phase = LivenessPhase(scenario, world)
+    alone = phase.begin()
     _drain(world, until_ms)
     if alone:
-        endure.agree(_patience_ms(scenario, world))
-        endure.serve()
-    endure.end()
+        phase.await_convergence(_convergence_limit_ms(scenario, world))
+        phase.serve()
+    phase.end()
 
 
-def _patience_ms(scenario: Draw, world: World) -> int:
+def _convergence_limit_ms(scenario: Draw, world: World) -> int:
     """Return the time that a healed ring may take to converge, including all repairs."""
     # Frames that are still delayed.
     storm_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
@@ -238,7 +238,7 @@ def _patience_ms(scenario: Draw, world: World) -> int:
     return scenario.rest_ms + storm_ms + trips * 20 * scenario.nodes
 
 
-def _hurried(world: World) -> list[Scrub]:
+def _hurry_scrubs(world: World) -> list[Scrub]:
     """Speed up all scrubs, because a ring with undetected corruption has not converged."""
     scrubs = [host.node.scrub for host in world.hosts.values() if host.node is not None]
     for scrub in scrubs:
@@ -246,11 +246,11 @@ def _hurried(world: World) -> list[Scrub]:
     return scrubs
 
 
-def _rest(scenario: Draw, world: World) -> int:
+def _await_convergence(scenario: Draw, world: World) -> int:
     """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
-    patience_ms = _patience_ms(scenario, world)
-    scrubs = _hurried(world)
+    limit_ms = _convergence_limit_ms(scenario, world)
+    scrubs = _hurry_scrubs(world)
     if scenario.weather.straggle:
         # Frames from the fault phase are still in flight. Those from earlier boots can make peers
         # ignore a node that lost its disk and boot counter, for one suspicion timeout.
@@ -258,10 +258,10 @@ def _rest(scenario: Draw, world: World) -> int:
     while True:
         world.run_until(world.now_ms + 50)
         if world.clones.start_over():
-            scrubs = _hurried(world)
+            scrubs = _hurry_scrubs(world)
         number, why = world.unsettled()
         if not number and not any(scrub.hurried for scrub in scrubs):
             return world.now_ms - began_ms
-        if world.now_ms - began_ms > patience_ms:
-            world.oracle.accuse(number, b"", f"not at rest after {patience_ms} ms: {why}")
+        if world.now_ms - began_ms > limit_ms:
+            world.oracle.accuse(number, b"", f"not at rest after {limit_ms} ms: {why}")
             return -1

@@ -27,7 +27,7 @@ from dynamo.core.values.crdt import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.cluster.world import World
-from dynamo.sim.runs.wording import Names, fault_in_words, listed, writes_in_words
+from dynamo.sim.runs.wording import ActorNames, fault_in_words, listed, writes_in_words
 
 _HIDDEN = ("node", "step", "client")
 
@@ -60,12 +60,12 @@ class _Timeline:
     def __init__(self, world: World, key: bytes) -> None:
         self.world = world
         self.key = key
-        self.names = Names(world)
+        self.names = ActorNames(world)
         self.until_ms = world.broken.at_ms if world.broken is not None else world.broke_ms
         self._client_asks: dict[tuple[str, int], None] = {}
         self._peer_asks: dict[int, str] = {}  # request -> the write it is about, "" for none
         self._lines: list[Line] = []
-        self._met: dict[str, None] = {}  # writes that the timeline mentions
+        self._mentioned: dict[str, None] = {}  # writes that the timeline mentions
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -78,17 +78,17 @@ class _Timeline:
                 host, _, outbox = rest
                 for target, message in outbox:
                     to = target.decode() if isinstance(target, bytes) else target
-                    self._say(now_ms, host, to, self._message(host, to, message))
+                    self._add_line(now_ms, host, to, self._message(host, to, message))
             elif what == "client":
                 name, node, messages = rest
                 for message in messages:
-                    self._say(now_ms, name, node, self._message(name, node, message))
+                    self._add_line(now_ms, name, node, self._message(name, node, message))
             else:
                 who, words = fault_in_words(what, rest)
                 self._lines.append((now_ms, who, [], f"*** {words}"))
         return self._lines
 
-    def _say(self, now_ms: int, who: str, to: str, words: str) -> None:
+    def _add_line(self, now_ms: int, who: str, to: str, words: str) -> None:
         if not words:
             return
         for at_ms, other, others, text in reversed(self._lines[-4:]):
@@ -120,7 +120,7 @@ class _Timeline:
         for name, (hint_targets, obj) in hints.items() if storage_key else ():
             kept = self._clock(obj) if obj else "a hint that refers to its own row"
             lines.append(f"         {name:16} for {listed(hint_targets)}: {kept}")
-        writes = [self.world.oracle.writes[uid] for uid in self._met]
+        writes = [self.world.oracle.writes[uid] for uid in self._mentioned]
         lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
         return [*lines, *self.names.legend()]
 
@@ -136,35 +136,35 @@ class _Timeline:
         if isinstance(message, m.Forwarded):
             if message.req not in self._peer_asks:
                 return ""
-            return f"relays: {self._answer(unpack(message.answer, m.TO_CLIENT))}"
+            return f"relays: {self._response(unpack(message.answer, m.TO_CLIENT))}"
         if isinstance(message, (m.Put, m.Get)):
             words = self._request(message)
             if words:
                 self._client_asks[source, message.req] = None
             return words
         if isinstance(message, (m.WithValues, m.Failed)):
-            return self._answer(message) if (target, message.req) in self._client_asks else ""
+            return self._response(message) if (target, message.req) in self._client_asks else ""
         if isinstance(message, (m.Keys, m.KeysAre)):
             return self._page(message)
         return self._among_nodes(source, message)
 
-    def _request(self, asked: Any) -> str:
-        if not isinstance(asked, (m.Put, m.Get)) or asked.key != self.key:
+    def _request(self, request: Any) -> str:
+        if not isinstance(request, (m.Put, m.Get)) or request.key != self.key:
             return ""
-        if isinstance(asked, m.Get):
-            return f"reads the key{_levels(r=asked.r, pr=asked.pr)}"
-        write = self.world.oracle.writes.get(self._uid(asked.put_id))
-        again = f", attempt {asked.attempt + 1}" if asked.attempt else ""
-        levels = _levels(w=asked.w, pw=asked.pw)
-        if asked.flags & m.UPDATE:
+        if isinstance(request, m.Get):
+            return f"reads the key{_levels(r=request.r, pr=request.pr)}"
+        write = self.world.oracle.writes.get(self._uid(request.put_id))
+        again = f", attempt {request.attempt + 1}" if request.attempt else ""
+        levels = _levels(w=request.w, pw=request.pw)
+        if request.flags & m.UPDATE:
             return f"updates the value{again}{levels}"
         if write is None:
             return f"puts a value{again}{levels}"
         if write.delete:
-            return f"deletes the key ({write.uid}) {self._over(write, asked)}{again}{levels}"
-        return f"puts {write.uid} {self._over(write, asked)}{again}{levels}"
+            return f"deletes the key ({write.uid}) {self._stopped(write, request)}{again}{levels}"
+        return f"puts {write.uid} {self._stopped(write, request)}{again}{levels}"
 
-    def _over(self, write: Write, put: m.Put) -> str:
+    def _stopped(self, write: Write, put: m.Put) -> str:
         if put.mode == m.AUTO and not put.context:
             return "where there is nothing yet"
         if put.flags & m.UNREAD:
@@ -177,19 +177,19 @@ class _Timeline:
         only = ", and nothing else" if put.mode == m.AUTO else ""
         return f"over {listed([other.uid for other in covered]) if covered else 'nothing'}{only}"
 
-    def _answer(self, answer: Any) -> str:
-        if isinstance(answer, m.Failed):
-            certain = "outcome unknown" if answer.maybe_applied else "not applied"
-            return f"reports failure, {certain}: {answer.text}"
-        values = [self._payload(value[m.VALUE_PAYLOAD]) for value in answer.values]
-        if isinstance(answer, m.Conflict):
+    def _response(self, response: Any) -> str:
+        if isinstance(response, m.Failed):
+            certain = "outcome unknown" if response.maybe_applied else "not applied"
+            return f"reports failure, {certain}: {response.text}"
+        values = [self._payload(value[m.VALUE_PAYLOAD]) for value in response.values]
+        if isinstance(response, m.Conflict):
             return f"refuses, as it holds {listed(values)}"
-        if isinstance(answer, m.GetOk):
-            return f"shows {listed(values) or 'nothing'}, from {listed(answer.acked)}"
+        if isinstance(response, m.GetOk):
+            return f"shows {listed(values) or 'nothing'}, from {listed(response.acked)}"
         beside = f"; it holds {listed(values)}" if values else ""
-        kept = [f"{name} for {hint_target}" for name, hint_target in answer.stand_ins]
+        kept = [f"{name} for {hint_target}" for name, hint_target in response.stand_ins]
         fallbacks = f", with fallback nodes {listed(kept)}" if kept else ""
-        return f"says it is stored, by {listed(answer.acked)}{fallbacks}{beside}"
+        return f"says it is stored, by {listed(response.acked)}{fallbacks}{beside}"
 
     def _among_nodes(self, source: str, message: Any) -> str:
         if isinstance(message, (m.Replicate, m.Fetch, m.AskId)):
@@ -219,7 +219,7 @@ class _Timeline:
             return "asks what it holds"
         if isinstance(message, m.AskId):
             uid = self._peer_asks[message.req] = self._uid(message.put_id)
-            self._meet(uid)
+            self._mention(uid)
             return f"asks whether it knows {uid}"
         actor, obj = message.actor, message.obj
         keep = f", as a hint for {message.home}" if message.home else ""
@@ -259,20 +259,20 @@ class _Timeline:
 
     def _uid(self, put_id: bytes) -> str:
         uid = self.world.uids.get(put_id, put_id.hex())
-        self._meet(uid)
+        self._mention(uid)
         return uid
 
-    def _meet(self, uid: str) -> None:
+    def _mention(self, uid: str) -> None:
         write = self.world.oracle.writes.get(uid)
         if write is not None and write.key == self.key:
-            self._met[uid] = None
+            self._mentioned[uid] = None
 
     def _payload(self, payload: bytes) -> str:
         if payload[:1] == CRDT_TAG:
             return f"a {TYPES[decode(payload).kind]}"
         label = payload[1:].split(b"\n", 1)[0].decode(errors="replace")
         uid = self.world.payloads.get(payload, label)
-        self._meet(uid)
+        self._mention(uid)
         return uid
 
     def _newest(self, actor: bytes, obj: bytes) -> tuple[str, str]:

@@ -61,12 +61,12 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
                 oracle.accuse("I13", key, f"a healed ring did not respond to {reader.name}: {text}")
     rest()
     rows = {name: dict(world.hosts[name].disk.scan(OBJECTS)) for name in world.running}
-    dead_at = cache(partial(_dead, world))
+    superseded_at = cache(partial(_superseded_ids, world))
     # A node that has just started may have used its own clock until it heard from its peers.
     after = _ring_times(world, began_ms)
     ring_ms = {name: min(at_ms, after.get(name, at_ms)) for name, at_ms in before.items()}
     for key in keys:
-        _check_key(world, key, readers, rows, dead_at, ring_ms)
+        _check_key(world, key, readers, rows, superseded_at, ring_ms)
     _check_rows(world, rows)
     oracle.hints_at_rest(
         {
@@ -154,8 +154,8 @@ def _drain(world: World) -> None:
 
 def _read(world: World, keys: list[bytes], read_ms: int) -> list[FinalReader]:
     rng = random.Random(f"{world.seed}/readers")
-    inside = [name for name in world.running if world.census.inside(name)]
-    readers = {name: FinalReader(name, world, rng) for name in inside}
+    members = [name for name in world.running if world.census.inside(name)]
+    readers = {name: FinalReader(name, world, rng) for name in members}
     names = list(readers)
     asked: dict[str, list[bytes]] = {name: [] for name in names}
     for key in keys:
@@ -176,7 +176,7 @@ def _check_key(
     key: bytes,
     readers: list[FinalReader],
     rows: Rows,
-    dead_at: Callable[[tuple[str, ...]], dict[bytes, None]],
+    superseded_at: Callable[[tuple[str, ...]], dict[bytes, None]],
     ring_ms: dict[str, int],
 ) -> None:
     oracle = world.oracle
@@ -192,9 +192,9 @@ def _check_key(
     held: dict[str, None] = {}
     ends: dict[str, int] = {}  # uid -> when it expires
     set_elements: dict[str, None] = {}  # elements of a set
-    dead: dict[bytes, None] = {}
+    superseded: dict[bytes, None] = {}
     if any(write.attempts > 1 for write in oracle.writes_of(key)):
-        dead = dead_at(owners)
+        superseded = superseded_at(owners)
     for name in owners:
         record = rows.get(name, {}).get(storage_key)
         if record is None or not intact(storage_key, record):
@@ -205,7 +205,7 @@ def _check_key(
         # A row may hold a second dot of a superseded put, which is hidden from readers (D5).
         views[f"the disk of {name}"] = [
             world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex())
-            for value in dvv.live(clock_of(record[CHECKSUM_BYTES:]), 0, dead)
+            for value in dvv.live(clock_of(record[CHECKSUM_BYTES:]), 0, superseded)
         ]
         for uid, value in zip(named, values, strict=True):
             # A put with two dots has two expiry times, one from each coordinator's clock.
@@ -229,7 +229,7 @@ def _check_key(
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 
 
-def _dead(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
+def _superseded_ids(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
     """Return the superseded put ids that any of these replicas remembers."""
     nodes = [world.hosts[name].node for name in owners]
     return {

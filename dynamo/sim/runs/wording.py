@@ -78,7 +78,7 @@ def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
     return "", " ".join(map(str, (what, *rest)))
 
 
-class Names:
+class ActorNames:
     """Short names for actors, in order of appearance in a timeline."""
 
     def __init__(self, world: World) -> None:
