@@ -1,7 +1,7 @@
 """The nodes and faults of a simulated ring for application tests.
 
-`dynamo.sim.Ring` adds blocking and asyncio clients to `Stage`. They need threads and codecs, which
-the simulator must not use, so they are in `dynamo.sim.harness.ring`.
+`dynamo.sim.Ring` adds blocking and asyncio clients to `SimulatedCluster`. They need threads and
+codecs, which the simulator must not use, so they are in `dynamo.sim.harness.ring`.
 
 The methods match those of `dynamo.local`, so a test can run on either. Virtual time passes only
 while a call is waiting, or in `advance`.
@@ -45,7 +45,7 @@ READY_MS = 3_000  # as in `dynamo.local`; with a peer down, some partitions may 
 LOG_LINES_MAX = 40_000
 
 # The same as in `dynamo.local`, so that a failed node is detected as quickly.
-KNOBS = {
+SETTINGS = {
     "partitions": 64,
     "probe_ms": 200,
     "probe_timeout_ms": 400,
@@ -56,7 +56,7 @@ KNOBS = {
 _NAMES = [item.name for item in fields(Config)]
 
 
-class Plan(NamedTuple):
+class FaultPlan(NamedTuple):
     """The fault kinds, frequency, duration and network conditions of a test."""
 
     kinds: tuple[str, ...]
@@ -68,14 +68,14 @@ class Plan(NamedTuple):
 CALM = NetworkConditions(delay_ms=1, jitter_ms=3)
 # A test's calls take milliseconds, so they would never meet faults that are seconds apart.
 PLANS = {
-    "none": Plan((), 0, 0, CALM),
-    "mild": Plan(
+    "none": FaultPlan((), 0, 0, CALM),
+    "mild": FaultPlan(
         ("kill", "pause", "split", "slow"),
         200,
         600,
         NetworkConditions(delay_ms=1, jitter_ms=5, straggle=0.01, straggle_ms=100),
     ),
-    "storm": Plan(
+    "storm": FaultPlan(
         (
             "kill",
             "after",
@@ -100,7 +100,7 @@ PLANS = {
 }
 
 
-def plan(faults: str | Sequence[str]) -> Plan:
+def plan(faults: str | Sequence[str]) -> FaultPlan:
     """Return the plan for `faults`. Raises ConfigurationError if it is invalid."""
     if isinstance(faults, str):
         if faults in PLANS:
@@ -115,19 +115,19 @@ def plan(faults: str | Sequence[str]) -> Plan:
             close = get_close_matches(str(kind), KINDS, 1)
             guess = f"; did you mean {close[0]!r}?" if close else "."
             raise ConfigurationError(f"no fault {kind!r}{guess} Kinds are: {', '.join(KINDS)}")
-    return Plan(kinds, 120, 1_000, CALM)
+    return FaultPlan(kinds, 120, 1_000, CALM)
 
 
-def _config(nodes: object, knobs: dict[str, Any]) -> Config:
+def _config(nodes: object, settings: dict[str, Any]) -> Config:
     if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
         raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {nodes!r}")
-    for name in knobs:
+    for name in settings:
         if name not in _NAMES:
             close = get_close_matches(name, _NAMES, 1)
             guess = f"; did you mean {close[0]!r}?" if close else f". Known: {', '.join(_NAMES)}"
             raise ConfigurationError(f"unknown option {name!r}{guess}")
     try:
-        config = Config(**{**KNOBS, **knobs})
+        config = Config(**{**SETTINGS, **settings})
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
     for level in ("r", "w"):
@@ -169,19 +169,19 @@ class _World(World):
         return False
 
 
-class Line(Caller):
-    """The engine and call log of one client of a stage."""
+class LoggingCaller(Caller):
+    """The engine and call log of one client of a simulated cluster."""
 
     def __init__(
         self,
         name: str,
-        stage: Stage,
+        cluster: SimulatedCluster,
         rng: random.Random,
         via: str = "",
         max_in_flight: int = 10_000,
         max_queued_bytes: int = 64 << 20,
     ) -> None:
-        super().__init__(name, stage.world, rng)
+        super().__init__(name, cluster.world, rng)
         seeds = list(self.world.addresses)
         rng.shuffle(seeds)
         self.engine = Engine(
@@ -191,7 +191,7 @@ class Line(Caller):
             max_in_flight=max_in_flight,
             max_queued_bytes=max_queued_bytes,
         )
-        self._calls = stage.calls
+        self._calls = cluster.calls
         self._closed = False
         self._written = 0
 
@@ -243,7 +243,7 @@ class Line(Caller):
             super().receive(now_ms, frame)
 
 
-class Stage:
+class SimulatedCluster:
     """Nodes under virtual time, with methods to inject faults."""
 
     def __init__(
@@ -264,7 +264,7 @@ class Stage:
         self._plan = plan(faults)
         self._rng = random.Random(f"{seed}/stage")
         self._cut: list[tuple[str, str]] = []
-        self._raging = False
+        self._injecting = False
         network = Network(random.Random(f"{seed}/network"), CALM)
         self.world = _World(seed, self.nodes, config, network, Oracle(), check_rows_every=1 << 30)
         self.world.judges = []  # the application is under test, not the nodes
@@ -294,12 +294,12 @@ class Stage:
             self.world.start(name)
         self.world.run_until(SETTLE_MS)
         if self._plan.kinds or self._plan.weather is not CALM:
-            self._raging = True
+            self._injecting = True
             self.world.network.weather = self._plan.weather
             self.world.at(self.world.now_ms, self._draw_faults)
 
     def _draw_faults(self) -> None:
-        if not self._raging or not self._plan.kinds:
+        if not self._injecting or not self._plan.kinds:
             return
         world, chosen = self.world, self._plan
         faults = schedule(
@@ -316,8 +316,8 @@ class Stage:
 
     def calm(self) -> None:
         """Stop and revert the generated faults. Faults that the test injected remain."""
-        if self._raging:
-            self._raging = False
+        if self._injecting:
+            self._injecting = False
             cut, self._cut = self._cut, []
             self._nemesis.stop()
             self.world.record("fault", "no drawn faults from here on")

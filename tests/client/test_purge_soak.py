@@ -12,7 +12,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.values.context import peek
-from dynamo.sim.ring import Line
+from dynamo.sim.ring import LoggingCaller
 
 TTL = 0.05
 # Short deadlines bring each purge forward, to about half a second after the expiry.
@@ -81,7 +81,12 @@ def soak(rounds):
                     application.kv._driver.engine,
                     application.pinned._driver.engine,
                 )
-                simulator = type(ring), type(ring.world), Line, type(next(iter(hosts)).disk)
+                simulator = (
+                    type(ring),
+                    type(ring.world),
+                    LoggingCaller,
+                    type(next(iter(hosts)).disk),
+                )
                 samples.append(
                     {
                         "actors": max(len(peek(bytes(context))) for context in contexts),

@@ -12,7 +12,7 @@ from dynamo.sim.checkers.oracle import FAIL, INFO, OK, Oracle
 K = b"\x03simk"
 
 
-class Tale:
+class History:
     """An oracle with one-line helpers for client operations."""
 
     def __init__(self, cuts: bool = True) -> None:
@@ -60,609 +60,611 @@ class Tale:
 
 
 def test_a_clean_history_passes():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    tale.put("a2", tale.read("a1", "b1"))
-    tale.put("c1")
-    tale.strict_read("a2", "c1")
-    assert tale.rest("a2", "c1") == []
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    history.put("a2", history.read("a1", "b1"))
+    history.put("c1")
+    history.strict_read("a2", "c1")
+    assert history.rest("a2", "c1") == []
 
 
 # --- I1 ---------------------------------------------------------------------------------------
 
 
 def test_missing_acknowledged_write_is_reported():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    assert tale.rest("b1") == ["I1"]
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    assert history.rest("b1") == ["I1"]
 
 
 def test_superseded_write_is_not_lost():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    assert tale.rest("b1") == []
+    history = History()
+    history.put("b1", history.put("a1"))
+    assert history.rest("b1") == []
 
 
 def test_superseding_is_transitive():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", tale.read("a1"))
-    tale.put("c1", tale.read("b1"))
-    assert tale.rest("c1") == []
+    history = History()
+    history.put("a1")
+    history.put("b1", history.read("a1"))
+    history.put("c1", history.read("b1"))
+    assert history.rest("c1") == []
 
 
 def test_write_with_unknown_outcome_may_be_absent():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", tale.read("a1"), INFO)
-    assert tale.rest("a1") == []
+    history = History()
+    history.put("a1")
+    history.put("b1", history.read("a1"), INFO)
+    assert history.rest("a1") == []
 
 
 def test_applied_write_with_unknown_outcome_supersedes_what_it_saw():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", tale.read("a1"), INFO)
-    assert tale.rest("b1") == []
+    history = History()
+    history.put("a1")
+    history.put("b1", history.read("a1"), INFO)
+    assert history.rest("b1") == []
 
 
 def test_absent_write_with_unknown_outcome_supersedes_nothing():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", tale.read("a1"), INFO)
-    tale.put("c1")
-    assert tale.rest("c1") == ["I1"]
+    history = History()
+    history.put("a1")
+    history.put("b1", history.read("a1"), INFO)
+    history.put("c1")
+    assert history.rest("c1") == ["I1"]
 
 
 def test_a_deleted_value_is_not_lost():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("d", tale.read("a1"), delete=True)
-    assert tale.rest(held=("d",)) == []
+    history = History()
+    history.put("a1")
+    history.put("d", history.read("a1"), delete=True)
+    assert history.rest(held=("d",)) == []
 
 
 def test_delete_does_not_supersede_unseen_writes():
-    tale = Tale()
-    tale.put("a1")
-    seen = tale.read("a1")
-    tale.put("b1")
-    tale.put("d", seen, delete=True)
-    assert tale.rest(held=("d",)) == ["I1"]
+    history = History()
+    history.put("a1")
+    seen = history.read("a1")
+    history.put("b1")
+    history.put("d", seen, delete=True)
+    assert history.rest(held=("d",)) == ["I1"]
 
 
 def test_put_without_a_context_supersedes_nothing():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", None)
-    assert tale.rest("b1") == ["I1"]
+    history = History()
+    history.put("a1")
+    history.put("b1", None)
+    assert history.rest("b1") == ["I1"]
 
 
 def test_committed_write_with_unknown_outcome_must_survive_without_disk_loss():
-    tale = Tale()
-    tale.put("a1", status=INFO)
-    tale.oracle.committed(tale.oracle.writes["a1"])
-    assert tale.rest() == ["I1"]
+    history = History()
+    history.put("a1", status=INFO)
+    history.oracle.committed(history.oracle.writes["a1"])
+    assert history.rest() == ["I1"]
 
 
 def test_write_with_unknown_outcome_may_be_lost_with_a_disk():
-    tale = Tale()
-    tale.put("a1", status=INFO)
-    tale.oracle.committed(tale.oracle.writes["a1"])
-    tale.oracle.note_loss(tale.now_ms)
-    assert tale.rest() == []
+    history = History()
+    history.put("a1", status=INFO)
+    history.oracle.committed(history.oracle.writes["a1"])
+    history.oracle.note_loss(history.now_ms)
+    assert history.rest() == []
 
 
 def test_low_w_write_may_be_lost_only_with_a_disk():
     for lost, expected in ((False, ["I1"]), (True, [])):
-        tale = Tale()
-        tale.begin("a1")
-        tale.oracle.writes["a1"].frail = True
-        tale.end("a1")
+        history = History()
+        history.begin("a1")
+        history.oracle.writes["a1"].frail = True
+        history.end("a1")
         if lost:
-            tale.oracle.note_loss(tale.now_ms)
-        assert tale.rest() == expected
+            history.oracle.note_loss(history.now_ms)
+        assert history.rest() == expected
 
 
 def test_disk_loss_before_a_low_w_write_does_not_excuse_losing_it():
-    tale = Tale()
-    tale.oracle.note_loss(tale.now_ms)
-    tale.begin("a1")
-    tale.oracle.writes["a1"].frail = True
-    tale.end("a1")
-    assert tale.rest() == ["I1"]
+    history = History()
+    history.oracle.note_loss(history.now_ms)
+    history.begin("a1")
+    history.oracle.writes["a1"].frail = True
+    history.end("a1")
+    assert history.rest() == ["I1"]
 
 
 def test_expiring_write_and_what_it_superseded_may_be_absent():
-    tale = Tale()
-    tale.put("a1")
-    tale.begin("b1", tale.read("a1"))
-    tale.oracle.of(K).note_mortal(tale.oracle.writes["b1"])
-    tale.end("b1")
-    assert tale.rest() == []
+    history = History()
+    history.put("a1")
+    history.begin("b1", history.read("a1"))
+    history.oracle.of(K).note_mortal(history.oracle.writes["b1"])
+    history.end("b1")
+    assert history.rest() == []
 
 
 def test_failed_expiring_write_supersedes_nothing():
-    tale = Tale()
-    tale.put("a1")
-    tale.begin("b1", tale.read("a1"))
-    tale.oracle.of(K).note_mortal(tale.oracle.writes["b1"])
-    tale.end("b1", FAIL)
-    assert tale.rest() == ["I1"]
+    history = History()
+    history.put("a1")
+    history.begin("b1", history.read("a1"))
+    history.oracle.of(K).note_mortal(history.oracle.writes["b1"])
+    history.end("b1", FAIL)
+    assert history.rest() == ["I1"]
 
 
 # --- I2 ---------------------------------------------------------------------------------------
 
 
 def test_value_never_written_is_a_phantom():
-    tale = Tale()
-    tale.read("x9")
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.read("x9")
+    assert history.numbers() == ["I2"]
 
 
 def test_a_value_of_another_key_is_a_phantom():
-    tale = Tale()
-    tale.begin("o1", key=b"\x03simother")
-    tale.end("o1")
-    tale.read("o1")
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.begin("o1", key=b"\x03simother")
+    history.end("o1")
+    history.read("o1")
+    assert history.numbers() == ["I2"]
 
 
 def test_reading_a_failed_write_is_reported():
-    tale = Tale()
-    tale.put("a1", status=FAIL)
-    tale.read("a1")
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.put("a1", status=FAIL)
+    history.read("a1")
+    assert history.numbers() == ["I2"]
 
 
 def test_failing_a_write_that_was_already_read_is_reported():
-    tale = Tale()
-    tale.begin("a1")
-    tale.read("a1")
-    tale.end("a1", FAIL)
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.begin("a1")
+    history.read("a1")
+    history.end("a1", FAIL)
+    assert history.numbers() == ["I2"]
 
 
 def test_failed_write_present_at_rest_is_reported():
-    tale = Tale()
-    tale.put("a1", status=FAIL)
-    assert "I2" in tale.rest("a1")
+    history = History()
+    history.put("a1", status=FAIL)
+    assert "I2" in history.rest("a1")
 
 
 def test_failed_write_on_disk_is_reported_even_if_invisible():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("d", tale.read("a1"), FAIL, delete=True)
-    assert "I2" in tale.rest("a1", held=("d",))
+    history = History()
+    history.put("a1")
+    history.put("d", history.read("a1"), FAIL, delete=True)
+    assert "I2" in history.rest("a1", held=("d",))
 
 
 def test_failing_a_committed_write_is_reported():
-    tale = Tale()
-    tale.begin("a1")
-    tale.oracle.committed(tale.oracle.writes["a1"])
-    tale.end("a1", FAIL)
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.begin("a1")
+    history.oracle.committed(history.oracle.writes["a1"])
+    history.end("a1", FAIL)
+    assert history.numbers() == ["I2"]
 
 
 def test_committing_a_failed_write_is_reported():
-    tale = Tale()
-    tale.put("a1", status=FAIL)
-    tale.oracle.committed(tale.oracle.writes["a1"])
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.put("a1", status=FAIL)
+    history.oracle.committed(history.oracle.writes["a1"])
+    assert history.numbers() == ["I2"]
 
 
 # --- I14 --------------------------------------------------------------------------------------
 
 
 def test_altered_or_truncated_payload_is_reported():
-    tale = Tale()
-    tale.put("a1")
-    tale.oracle.writes["a1"].payload = b"\0a1\nfull"
-    assert tale.oracle.payloads(K, [(0, b"\0a1\nfull")], "here") == ["a1"]
-    assert tale.numbers() == []
-    tale.oracle.payloads(K, [(0, b"\0a1\nfu1l")], "here")
-    tale.oracle.payloads(K, [(0, b"\0a1\nful")], "here")
-    assert tale.numbers() == ["I14", "I14"]
+    history = History()
+    history.put("a1")
+    history.oracle.writes["a1"].payload = b"\0a1\nfull"
+    assert history.oracle.payloads(K, [(0, b"\0a1\nfull")], "here") == ["a1"]
+    assert history.numbers() == []
+    history.oracle.payloads(K, [(0, b"\0a1\nfu1l")], "here")
+    history.oracle.payloads(K, [(0, b"\0a1\nful")], "here")
+    assert history.numbers() == ["I14", "I14"]
 
 
 def test_value_with_a_corrupt_id_is_a_phantom():
-    tale = Tale()
-    tale.put("a1")
-    tale.oracle.shown(K, tale.oracle.payloads(K, [(0, b"\0a\xb1")], "here"), 5)
-    assert tale.numbers() == ["I2"]
+    history = History()
+    history.put("a1")
+    history.oracle.shown(K, history.oracle.payloads(K, [(0, b"\0a\xb1")], "here"), 5)
+    assert history.numbers() == ["I2"]
 
 
 # --- I3 ---------------------------------------------------------------------------------------
 
 
 def test_a_deleted_value_that_is_back_at_rest_is_a_resurrection():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("d", tale.read("a1"), delete=True)
-    assert tale.rest("a1", held=("d",)) == ["I3"]
+    history = History()
+    history.put("a1")
+    history.put("d", history.read("a1"), delete=True)
+    assert history.rest("a1", held=("d",)) == ["I3"]
 
 
 def test_write_concurrent_with_a_delete_may_survive():
-    tale = Tale()
-    tale.put("a1")
-    seen = tale.read("a1")
-    tale.put("b1")
-    tale.put("d", seen, delete=True)
-    assert tale.rest("b1", held=("d",)) == []
+    history = History()
+    history.put("a1")
+    seen = history.read("a1")
+    history.put("b1")
+    history.put("d", seen, delete=True)
+    assert history.rest("b1", held=("d",)) == []
 
 
 def test_unapplied_delete_with_unknown_outcome_lets_the_value_survive():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("d", tale.read("a1"), INFO, delete=True)
-    assert tale.rest("a1") == []
+    history = History()
+    history.put("a1")
+    history.put("d", history.read("a1"), INFO, delete=True)
+    assert history.rest("a1") == []
 
 
 # --- I4 ---------------------------------------------------------------------------------------
 
 
 def test_value_returned_with_its_successor_is_a_false_conflict():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.read("a1", "b1")
-    assert tale.numbers() == ["I4"]
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.read("a1", "b1")
+    assert history.numbers() == ["I4"]
 
 
 def test_concurrent_values_are_a_true_conflict():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    tale.read("a1", "b1")
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    history.read("a1", "b1")
+    assert history.numbers() == []
 
 
 def test_a_stale_read_alone_is_allowed():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.read("a1")
-    assert tale.numbers() == []
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.read("a1")
+    assert history.numbers() == []
 
 
 def test_superseded_value_present_at_rest_is_reported():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    assert tale.rest("a1", "b1") == ["I4"]
+    history = History()
+    history.put("b1", history.put("a1"))
+    assert history.rest("a1", "b1") == ["I4"]
 
 
 def test_one_value_shown_twice_is_a_false_conflict():
-    tale = Tale()
-    tale.put("a1")
-    tale.read("a1", "a1")
-    assert tale.numbers() == ["I4"]
+    history = History()
+    history.put("a1")
+    history.read("a1", "a1")
+    assert history.numbers() == ["I4"]
 
 
 def test_duplicate_of_a_retried_put_is_counted_but_allowed():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.retried("a1")
-    tale.read("a1", "b1")
-    assert tale.numbers() == []
-    assert tale.oracle.retry_siblings == 1
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.retried("a1")
+    history.read("a1", "b1")
+    assert history.numbers() == []
+    assert history.oracle.retry_siblings == 1
 
 
 def test_retry_duplicate_is_reported_if_no_message_was_lost():
-    tale = Tale(cuts=False)
-    tale.put("b1", tale.put("a1"))
-    tale.retried("a1")
-    tale.read("a1", "b1")
-    assert tale.numbers() == ["I4"]
+    history = History(cuts=False)
+    history.put("b1", history.put("a1"))
+    history.retried("a1")
+    history.read("a1", "b1")
+    assert history.numbers() == ["I4"]
 
 
 def test_retry_duplicate_is_allowed_only_after_a_host_was_cut_off():
     """Only then can a node have taken the first attempt without the other replicas knowing."""
     for since_ms, expected in ((0, []), (30, ["I4"])):
-        tale = Tale(cuts=False)
-        tale.put("b1", tale.put("a1"))
-        tale.retried("a1")
-        tale.oracle.unheard_ms = since_ms
-        tale.read("a1", "b1")
-        assert tale.numbers() == expected
+        history = History(cuts=False)
+        history.put("b1", history.put("a1"))
+        history.retried("a1")
+        history.oracle.unheard_ms = since_ms
+        history.read("a1", "b1")
+        assert history.numbers() == expected
 
 
 def test_reissued_put_may_reappear_but_not_be_doubled_or_lost():
     """The put was reissued because a peer took its dot for a reused one."""
     for cuts, uids, expected in ((True, "ab", []), (True, "aa", ["I4"]), (False, "ab", ["I4"])):
-        tale = Tale(cuts)
-        tale.put("b", tale.put("a"))
-        tale.oracle.writes["a"].anew = True
-        tale.read(*uids)
-        assert tale.numbers() == expected
-    tale = Tale()
-    tale.put("a")
-    tale.oracle.writes["a"].anew = True
-    assert tale.rest() == ["I1"]
+        history = History(cuts)
+        history.put("b", history.put("a"))
+        history.oracle.writes["a"].anew = True
+        history.read(*uids)
+        assert history.numbers() == expected
+    history = History()
+    history.put("a")
+    history.oracle.writes["a"].anew = True
+    assert history.rest() == ["I1"]
 
 
 def test_single_writer_must_see_only_its_last_write():
-    tale = Tale()
-    tale.put("a2", tale.put("a1"))
-    tale.oracle.lone_read(K, ["a2"], "a2", tale.now_ms)
-    assert tale.numbers() == []
-    tale.oracle.lone_read(K, ["a1", "a2"], "a2", tale.now_ms)
-    assert tale.numbers() == ["I4"]
+    history = History()
+    history.put("a2", history.put("a1"))
+    history.oracle.lone_read(K, ["a2"], "a2", history.now_ms)
+    assert history.numbers() == []
+    history.oracle.lone_read(K, ["a1", "a2"], "a2", history.now_ms)
+    assert history.numbers() == ["I4"]
 
 
 def test_single_writer_may_see_its_own_write_with_unknown_outcome():
-    tale = Tale()
-    tale.put("a1", status=INFO)
-    tale.put("a2")
-    tale.oracle.lone_read(K, ["a1", "a2"], "a2", tale.now_ms)
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1", status=INFO)
+    history.put("a2")
+    history.oracle.lone_read(K, ["a1", "a2"], "a2", history.now_ms)
+    assert history.numbers() == []
 
 
 # --- I5, I9 -----------------------------------------------------------------------------------
 
 
 def test_nodes_returning_different_values_have_not_converged():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    tale.oracle.at_rest(K, {"n1": ["a1", "b1"], "n2": ["b1"]}, ["a1", "b1"])
-    assert tale.numbers() == ["I5"]
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    history.oracle.at_rest(K, {"n1": ["a1", "b1"], "n2": ["b1"]}, ["a1", "b1"])
+    assert history.numbers() == ["I5"]
 
 
 def test_the_order_of_siblings_does_not_matter():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    tale.oracle.at_rest(K, {"n1": ["a1", "b1"], "n2": ["b1", "a1"]}, ["a1", "b1"])
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    history.oracle.at_rest(K, {"n1": ["a1", "b1"], "n2": ["b1", "a1"]}, ["a1", "b1"])
+    assert history.numbers() == []
 
 
 def test_replicas_with_different_bytes_are_reported():
-    tale = Tale()
+    history = History()
     rows = {"n1": {K: b"row"}, "n2": {K: b"row"}, "n3": {K: b"other"}}
-    tale.oracle.rows_at_rest({"7": rows})
-    assert tale.numbers() == ["I5"]
+    history.oracle.rows_at_rest({"7": rows})
+    assert history.numbers() == ["I5"]
 
 
 def test_row_missing_on_one_replica_is_reported():
-    tale = Tale()
-    tale.oracle.rows_at_rest({"7": {"n1": {}, "n2": {K: b"row"}}})
-    assert tale.numbers() == ["I5"]
+    history = History()
+    history.oracle.rows_at_rest({"7": {"n1": {}, "n2": {K: b"row"}}})
+    assert history.numbers() == ["I5"]
 
 
 def test_identical_replicas_pass():
-    tale = Tale()
-    tale.oracle.rows_at_rest({"7": {"n1": {K: b"row"}, "n2": {K: b"row"}}})
-    assert tale.numbers() == []
+    history = History()
+    history.oracle.rows_at_rest({"7": {"n1": {K: b"row"}, "n2": {K: b"row"}}})
+    assert history.numbers() == []
 
 
 def test_row_on_a_non_replica_is_reported():
-    tale = Tale()
-    tale.oracle.strays_at_rest({"n4": [K]})
-    assert tale.numbers() == ["I5"]
+    history = History()
+    history.oracle.strays_at_rest({"n4": [K]})
+    assert history.numbers() == ["I5"]
 
 
 def test_undelivered_hint_is_reported():
-    tale = Tale()
-    tale.oracle.hints_at_rest({"n1": 0, "n2": 3})
-    assert tale.numbers() == ["I9"]
+    history = History()
+    history.oracle.hints_at_rest({"n1": 0, "n2": 3})
+    assert history.numbers() == ["I9"]
 
 
 # --- I6 ---------------------------------------------------------------------------------------
 
 
 def test_strict_read_missing_an_acknowledged_write_is_reported():
-    tale = Tale()
-    tale.put("a1")
-    tale.strict("a1")
-    tale.strict_read()
-    assert tale.numbers() == ["I6"]
+    history = History()
+    history.put("a1")
+    history.strict("a1")
+    history.strict_read()
+    assert history.numbers() == ["I6"]
 
 
 def test_strict_read_may_return_a_successor_instead():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.strict("a1")
-    tale.strict_read("b1")
-    assert tale.numbers() == []
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.strict("a1")
+    history.strict_read("b1")
+    assert history.numbers() == []
 
 
 def test_strict_read_may_miss_a_write_acknowledged_after_it_began():
-    tale = Tale()
-    before_ms = tale.now_ms
-    tale.put("a1")
-    tale.strict("a1")
-    tale.strict_read(begun_ms=before_ms)
-    assert tale.numbers() == []
+    history = History()
+    before_ms = history.now_ms
+    history.put("a1")
+    history.strict("a1")
+    history.strict_read(begun_ms=before_ms)
+    assert history.numbers() == []
 
 
 def test_a_sloppy_write_may_be_missed():
-    tale = Tale()
-    tale.put("a1")
-    tale.strict_read()
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1")
+    history.strict_read()
+    assert history.numbers() == []
 
 
 def test_in_flight_delete_allows_an_empty_strict_read():
-    tale = Tale()
-    tale.put("a1")
-    tale.strict("a1")
-    tale.begin("d", tale.read("a1"), delete=True)
-    tale.strict_read()
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1")
+    history.strict("a1")
+    history.begin("d", history.read("a1"), delete=True)
+    history.strict_read()
+    assert history.numbers() == []
 
 
-def strictly_deleted() -> Tale:
-    tale = Tale()
-    tale.put("a1")
-    tale.put("d", tale.read("a1"), delete=True)
-    return tale
+def strictly_deleted() -> History:
+    history = History()
+    history.put("a1")
+    history.put("d", history.read("a1"), delete=True)
+    return history
 
 
 def test_strict_read_of_a_strictly_deleted_value_is_reported():
-    tale = strictly_deleted()
-    tale.strict("d")
-    tale.strict_read("a1")
-    assert tale.numbers() == ["I3"]
+    history = strictly_deleted()
+    history.strict("d")
+    history.strict_read("a1")
+    assert history.numbers() == ["I3"]
 
 
 def test_strict_read_of_a_strictly_overwritten_value_is_reported():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.strict("b1")
-    tale.strict_read("a1")
-    assert tale.numbers() == ["I6", "I6"], "b1 is missing, and a1 is present"
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.strict("b1")
+    history.strict_read("a1")
+    assert history.numbers() == ["I6", "I6"], "b1 is missing, and a1 is present"
 
 
 def test_a_sloppy_delete_may_be_missed_by_a_strict_read():
-    tale = strictly_deleted()
-    tale.strict_read("a1")
-    assert tale.numbers() == []
+    history = strictly_deleted()
+    history.strict_read("a1")
+    assert history.numbers() == []
 
 
 def test_strict_read_may_miss_a_delete_acknowledged_after_it_began():
-    tale = strictly_deleted()
-    tale.strict("d")
-    tale.strict_read("a1", begun_ms=tale.now_ms - 5)
-    assert tale.numbers() == []
+    history = strictly_deleted()
+    history.strict("d")
+    history.strict_read("a1", begun_ms=history.now_ms - 5)
+    assert history.numbers() == []
 
 
 def test_non_monotonic_session_read_is_reported():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1")
-    before = tale.read("a1", "b1")
-    tale.oracle.session_read("c0", K, ["a1", "b1"], before, 99)
-    assert tale.numbers() == []
-    tale.oracle.session_read("c0", K, ["b1"], before, 99)
-    assert tale.numbers() == ["I6"]
+    history = History()
+    history.put("a1")
+    history.put("b1")
+    before = history.read("a1", "b1")
+    history.oracle.session_read("c0", K, ["a1", "b1"], before, 99)
+    assert history.numbers() == []
+    history.oracle.session_read("c0", K, ["b1"], before, 99)
+    assert history.numbers() == ["I6"]
 
 
 def test_session_read_may_return_a_successor_instead():
-    tale = Tale()
-    before = tale.put("a1")
-    tale.put("b1", before)
-    tale.oracle.session_read("c0", K, ["b1"], before, 99)
-    assert tale.numbers() == []
+    history = History()
+    before = history.put("a1")
+    history.put("b1", before)
+    history.oracle.session_read("c0", K, ["b1"], before, 99)
+    assert history.numbers() == []
 
 
 def test_retry_duplicate_may_disappear_from_a_session():
-    tale = Tale()
-    tale.put("a1")
-    tale.retried("a1")
-    tale.oracle.session_read("c0", K, [], tale.read("a1"), 99)
-    assert tale.numbers() == []
+    history = History()
+    history.put("a1")
+    history.retried("a1")
+    history.oracle.session_read("c0", K, [], history.read("a1"), 99)
+    assert history.numbers() == []
 
 
 # --- I8 -----------------------------------------------------------------------------------------
 
 
 def test_missing_acknowledged_set_element_is_reported():
-    tale = Tale()
-    tale.put("a1")
-    tale.put("b1", status=INFO)
-    tale.put("c1", status=FAIL)
-    tale.oracle.set_read(K, ["a1"], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == []
-    tale.oracle.set_read(K, ["b1"], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == ["I8"]
+    history = History()
+    history.put("a1")
+    history.put("b1", status=INFO)
+    history.put("c1", status=FAIL)
+    history.oracle.set_read(K, ["a1"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == []
+    history.oracle.set_read(K, ["b1"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == ["I8"]
 
 
 def test_low_w_set_element_may_be_lost_with_a_disk():
-    tale = Tale()
-    tale.put("a1")
-    tale.oracle.writes["a1"].frail = True
-    tale.oracle.set_read(K, [], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == ["I8"], "no disk was lost"
-    tale.oracle.note_loss(tale.now_ms)
-    tale.oracle.set_read(K, [], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == ["I8"], "no new violation after a disk loss"
+    history = History()
+    history.put("a1")
+    history.oracle.writes["a1"].frail = True
+    history.oracle.set_read(K, [], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == ["I8"], "no disk was lost"
+    history.oracle.note_loss(history.now_ms)
+    history.oracle.set_read(K, [], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == ["I8"], "no new violation after a disk loss"
 
 
 def test_change_applied_by_two_attempts_is_reported():
-    tale = Tale()
+    history = History()
     for uid in ("a1", "a2", "b1"):
-        tale.put(uid)
+        history.put(uid)
     for uid in ("a1", "a2"):
-        tale.oracle.writes[uid].change = "a1"
-    tale.oracle.writes["b1"].change = "b1"
-    tale.oracle.writes["a1"].status = INFO
-    tale.oracle.set_read(K, ["a2", "b1"], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == []
-    tale.oracle.set_read(K, ["a1", "a2", "b1"], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == ["I7"]
+        history.oracle.writes[uid].change = "a1"
+    history.oracle.writes["b1"].change = "b1"
+    history.oracle.writes["a1"].status = INFO
+    history.oracle.set_read(K, ["a2", "b1"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == []
+    history.oracle.set_read(K, ["a1", "a2", "b1"], history.now_ms + 1, history.now_ms)
+    assert history.numbers() == ["I7"]
 
 
 # --- Puts in several rounds -------------------------------------------------------------------
 
 
-def further(tale: Tale, uid: str, shown: list[str], doubtful: bool = False, flags: int = 0) -> None:
-    covers = tale.read(*shown)
-    tale.oracle.further(tale.oracle.writes[uid], covers, shown, doubtful, flags)
+def further(
+    history: History, uid: str, shown: list[str], doubtful: bool = False, flags: int = 0
+) -> None:
+    covers = history.read(*shown)
+    history.oracle.further(history.oracle.writes[uid], covers, shown, doubtful, flags)
 
 
 def test_later_round_of_a_put_supersedes_what_it_was_shown():
-    tale = Tale()
-    tale.put("a1")
-    tale.begin("b1")
-    further(tale, "b1", ["a1"])
-    tale.end("b1")
-    assert tale.rest("a1", "b1") == ["I4"]
+    history = History()
+    history.put("a1")
+    history.begin("b1")
+    further(history, "b1", ["a1"])
+    history.end("b1")
+    assert history.rest("a1", "b1") == ["I4"]
 
 
 def test_later_round_after_a_possibly_stored_one_may_or_may_not_supersede():
     for shown in (["b1"], ["a1", "b1"]):
-        tale = Tale()
-        tale.put("a1")
-        tale.begin("b1")
-        further(tale, "b1", ["a1"], doubtful=True)
-        tale.end("b1")
-        assert tale.rest(*shown) == []
+        history = History()
+        history.put("a1")
+        history.begin("b1")
+        further(history, "b1", ["a1"], doubtful=True)
+        history.end("b1")
+        assert history.rest(*shown) == []
 
 
 def test_put_must_not_supersede_unread_siblings():
     for shown, broken in ((["a1", "a2", "b1"], []), (["a1", "b1"], ["I1"])):
-        tale = Tale()
-        tale.put("a1")
-        tale.put("a2")
-        tale.begin("b1")
-        further(tale, "b1", ["a1", "a2"], flags=UNREAD)
-        tale.end("b1")
-        assert tale.rest(*shown) == broken
+        history = History()
+        history.put("a1")
+        history.put("a2")
+        history.begin("b1")
+        further(history, "b1", ["a1", "a2"], flags=UNREAD)
+        history.end("b1")
+        assert history.rest(*shown) == broken
 
 
 # --- I12, I13 -----------------------------------------------------------------------------------
 
 
 def test_an_acknowledgement_without_enough_disks_is_reported():
-    tale = Tale()
-    tale.begin("a1")
-    write = tale.oracle.writes["a1"]
-    tale.oracle.on_disks(write, 2, ["n1", "n4"])
-    assert tale.numbers() == []
-    tale.oracle.on_disks(write, 2, ["n1"])
-    assert tale.numbers() == ["I12"]
+    history = History()
+    history.begin("a1")
+    write = history.oracle.writes["a1"]
+    history.oracle.on_disks(write, 2, ["n1", "n4"])
+    assert history.numbers() == []
+    history.oracle.on_disks(write, 2, ["n1"])
+    assert history.numbers() == ["I12"]
 
 
 def test_disk_holding_a_successor_counts_as_holding_the_write():
-    tale = Tale()
-    tale.put("b1", tale.put("a1"))
-    tale.put("c1")
-    write = tale.oracle.writes["a1"]
-    assert tale.oracle.covers(["b1"], write)
-    assert not tale.oracle.covers(["c1"], write)
-    assert not tale.oracle.covers([], write)
+    history = History()
+    history.put("b1", history.put("a1"))
+    history.put("c1")
+    write = history.oracle.writes["a1"]
+    assert history.oracle.covers(["b1"], write)
+    assert not history.oracle.covers(["c1"], write)
+    assert not history.oracle.covers([], write)
 
 
 def test_an_operation_that_ends_after_its_deadline_is_reported():
-    tale = Tale()
-    tale.oracle.begin(("c0", 1), "get", 100)
-    tale.oracle.end(("c0", 1), 100)
-    assert tale.numbers() == []
-    tale.oracle.begin(("c0", 2), "get", 100)
-    tale.oracle.end(("c0", 2), 101)
-    assert tale.numbers() == ["I13"]
+    history = History()
+    history.oracle.begin(("c0", 1), "get", 100)
+    history.oracle.end(("c0", 1), 100)
+    assert history.numbers() == []
+    history.oracle.begin(("c0", 2), "get", 100)
+    history.oracle.end(("c0", 2), 101)
+    assert history.numbers() == ["I13"]
 
 
 def test_an_operation_that_never_ends_is_reported():
-    tale = Tale()
-    tale.oracle.begin(("c0", 1), "get", 100)
-    tale.oracle.nothing_open(5_000)
-    assert tale.numbers() == ["I13"]
+    history = History()
+    history.oracle.begin(("c0", 1), "get", 100)
+    history.oracle.nothing_open(5_000)
+    assert history.numbers() == ["I13"]

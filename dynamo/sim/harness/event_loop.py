@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any
 
 from dynamo.client.api.aio import AsyncClient
-from dynamo.sim.ring import Stage
+from dynamo.sim.ring import SimulatedCluster
 
 Connect = Callable[[str], AsyncClient]  # creates the client of the function with this name
 
@@ -34,7 +34,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     _ready: Sequence[Any]
 
-    def __init__(self, ring: Stage) -> None:
+    def __init__(self, ring: SimulatedCluster) -> None:
         selector = _Selector()
         selector.loop = self
         self.ring = ring

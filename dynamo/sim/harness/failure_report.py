@@ -17,7 +17,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.sim.ring import Stage
+from dynamo.sim.ring import SimulatedCluster
 from dynamo.sim.runs.story import tell
 from dynamo.sim.runs.wording import KNOWN, NAMES
 
@@ -34,7 +34,7 @@ def full(bucket: str, key: str | bytes) -> bytes:
     return full_key(bucket.encode(), key.encode() if isinstance(key, str) else key)
 
 
-def subject(ring: Stage, error: BaseException) -> bytes:
+def subject(ring: SimulatedCluster, error: BaseException) -> bytes:
     """Return the exception's key, or else the most recently requested key."""
     named = getattr(error, "key", None)
     keys = [op.key for _, _, op, _ in reversed(ring.calls) if op.kind in (m.Get, m.Put)]
@@ -44,7 +44,7 @@ def subject(ring: Stage, error: BaseException) -> bytes:
     return keys[0] if keys else b""
 
 
-def of_key(ring: Stage, key: bytes, last: int) -> str:
+def of_key(ring: SimulatedCluster, key: bytes, last: int) -> str:
     """Return the history of a full key, oldest event first."""
     bucket = groups.split(key).bucket
     lines = [
@@ -69,7 +69,7 @@ def of_key(ring: Stage, key: bytes, last: int) -> str:
     )
 
 
-def _node_messages(ring: Stage, key: bytes) -> list[str]:
+def _node_messages(ring: SimulatedCluster, key: bytes) -> list[str]:
     """Return the latest messages about a key, and the state of its replicas."""
     _, *lines = tell(ring.world, key, MESSAGE_LINES).splitlines()
     known = (

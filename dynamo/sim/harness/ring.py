@@ -32,7 +32,7 @@ from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_co
 from dynamo.client.protocol.op import Op
 from dynamo.sim.harness import failure_report, seeding
 from dynamo.sim.harness.scheduler import TurnScheduler
-from dynamo.sim.ring import Line, Stage
+from dynamo.sim.ring import LoggingCaller, SimulatedCluster
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 STORY_LINES = 60
 
 
-class Ring(Stage, Clock):
+class Ring(SimulatedCluster, Clock):
     """A simulated ring: `kill`, `partition`, `client` and the rest as in `dynamo.local`."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Ring(Stage, Clock):
         `faults` is "none", "mild", "storm" or a list of fault kinds. `node_options` are node
         settings.
         """
-        Stage.__init__(self, nodes, seed=seed, faults=faults, **node_options)
+        SimulatedCluster.__init__(self, nodes, seed=seed, faults=faults, **node_options)
         Clock.__init__(self)
         self.loop: VirtualLoop | None = None
         self._scheduler: TurnScheduler | None = None
@@ -200,7 +200,7 @@ class Ring(Stage, Clock):
         seeds = ",".join(self.world.addresses)
         return resolve(f"dynamo://{seeds}", {}, options), merge, codec
 
-    def _line(self, name: str, options: Options) -> Line:
+    def _line(self, name: str, options: Options) -> LoggingCaller:
         # Node names are taken too. Clients with the same name are numbered.
         unique, number = name, self._names.get(name, 0)
         while unique in self._names or unique == "kv" or unique in self.world.hosts:
@@ -209,7 +209,9 @@ class Ring(Stage, Clock):
         self._names[unique] = 1
         self._names[name] = max(number, 1)
         rng = random.Random(f"{self.seed}/client/{unique}")
-        return Line(unique, self, rng, options.via, options.max_in_flight, options.max_queued_bytes)
+        return LoggingCaller(
+            unique, self, rng, options.via, options.max_in_flight, options.max_queued_bytes
+        )
 
     @property
     def url(self) -> str:
@@ -297,7 +299,7 @@ class Ring(Stage, Clock):
 class _RingTransport:
     """The transport that connects one client to the simulated ring."""
 
-    def __init__(self, ring: Ring, line: Line) -> None:
+    def __init__(self, ring: Ring, line: LoggingCaller) -> None:
         self.clock = ring
         self.line = line
         self.engine = line.engine
