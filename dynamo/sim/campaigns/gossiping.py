@@ -164,7 +164,7 @@ class GossipCluster:
         return node
 
     def commit(self, name: str, newcomer: str) -> None:
-        """Write the items of a committed join: a wish, a task, and goals for some partitions."""
+        """Write the items of a committed join: a desired status, a task, and some goals."""
         node = self.nodes[name]
         cluster = node.cluster
         cluster.change("w/" + newcomer, DesiredStatus(2, IN, 1, 0))

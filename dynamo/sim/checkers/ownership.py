@@ -33,7 +33,7 @@ def _all_force_removed(host: Host, owners: tuple[str, ...]) -> bool:
 
 
 class OwnershipChecker(Checker):
-    """Checks that registers, wishes and records never regress, and that versions form one chain."""
+    """Checks that ownership, statuses and node records never regress, and versions form a chain."""
 
     numbers = ("I10", "I11")
     spaces = (RING,)
