@@ -78,7 +78,7 @@ HOOK = ("dynamo", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads and the whole client.
 HARNESS = "dynamo.sim.harness"
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
-FARM = "dynamo.sim.campaigns.farm"
+FARM = "dynamo.sim.campaigns.worker_pool"
 ZMQ_USERS = ("dynamo.client", "dynamo.server", "dynamo.admin.transport", "bench")
 TERMINAL_USERS = {"click": ("cli",), "rich": ("cli", "demo")}
 # Packages whose subpackages form layers, listed from top to bottom in `PACKAGES`. Their top-level

@@ -36,7 +36,7 @@ if not sources.prefer():
 from dynamo.sim.checkers.oracle import Oracle, Violation
 from dynamo.sim.cluster.world import World
 from dynamo.sim.runs.simulation import Draw, Report, draw, run
-from dynamo.sim.runs.story import tell
+from dynamo.sim.runs.timeline import tell
 
 if TYPE_CHECKING:
     from dynamo.sim.harness.ring import Ring

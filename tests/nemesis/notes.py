@@ -24,9 +24,9 @@ from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.context import peek
+from dynamo.sim.checkers.crdts import BUCKET as MERGED
+from dynamo.sim.checkers.crdts import may_apply_twice
 from dynamo.sim.checkers.history import FAIL, INFO, OK
-from dynamo.sim.checkers.merging import BUCKET as MERGED
-from dynamo.sim.checkers.merging import may_apply_twice
 
 from .history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
 

@@ -18,7 +18,7 @@ import msgspec
 
 import dynamo
 from dynamo.embedded.processes import NodeFailed
-from dynamo.sim.checkers.merging import PREFIX
+from dynamo.sim.checkers.crdts import PREFIX
 
 from .disks import compare
 from .faults import Fault, Impossible, NotYet

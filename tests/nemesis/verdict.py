@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
+from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, CrdtUpdate
 from dynamo.sim.checkers.history import OK, Seen, Violation, Write
-from dynamo.sim.checkers.merging import BUCKET, PREFIX, CrdtChecker, CrdtUpdate
 from dynamo.sim.checkers.oracle import Oracle
 
 from .history import ALONE, DAMAGED, DELETE, GET, LOYAL, PUT, UPDATE, Call, Loss, Step, View

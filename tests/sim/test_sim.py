@@ -1,4 +1,4 @@
-"""The simulator: seeds that must pass, and its own machinery. `test_zoo` covers injected bugs.
+"""The simulator: seeds that must pass, and its own machinery. `test_bugs` covers injected bugs.
 
     python -m pytest tests/sim/test_sim.py --seed N          one seed, with its timeline on failure
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from dynamo.cli.simulator.sim_seed import core_lines
+from dynamo.cli.simulator.single_seed import core_lines
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, Params, PutParams
 from dynamo.core.base import groups, sort_keys
@@ -33,13 +33,13 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.sim import bugs
-from dynamo.sim.bugs.entry import Patcher
-from dynamo.sim.campaigns.farm import WorkerPool
+from dynamo.sim.bugs.registry import Patcher
 from dynamo.sim.campaigns.jobs import Job, Outcome
-from dynamo.sim.campaigns.sometimes import RARE_STATES, missed
+from dynamo.sim.campaigns.rare_states import RARE_STATES, missed
+from dynamo.sim.campaigns.worker_pool import WorkerPool
+from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.checkers.history import Violation
 from dynamo.sim.checkers.oracle import Oracle
-from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.clients.workload import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule

@@ -34,10 +34,10 @@ from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
-from dynamo.sim.runs.endure import LivenessPhase
+from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
-from dynamo.sim.runs.wording import fault_in_words
+from dynamo.sim.runs.timeline_text import fault_in_words
 from dynamo.storage.contract import StoreFailed
 from tests.support.sim_config import CONFIG
 

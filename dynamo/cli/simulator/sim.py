@@ -13,8 +13,7 @@ import click
 
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command, group
-from dynamo.cli.simulator.sim_seed import coverage, replay, shrink
-from dynamo.cli.simulator.simshared import (
+from dynamo.cli.simulator.shared import (
     JOBS,
     LIMIT,
     PLANT,
@@ -24,12 +23,13 @@ from dynamo.cli.simulator.simshared import (
     cores,
     revision,
 )
+from dynamo.cli.simulator.single_seed import coverage, replay, shrink
 from dynamo.client.formatting import duration_text, join_words, plural
 
 if TYPE_CHECKING:
-    from dynamo.sim.campaigns.hunt import BugSearch
+    from dynamo.sim.campaigns.bug_search import BugSearch
     from dynamo.sim.campaigns.jobs import Job, Outcome
-    from dynamo.sim.campaigns.tally import CampaignTotals
+    from dynamo.sim.campaigns.totals import CampaignTotals
 
 COUNT = 200
 TWICE_EVERY = 20
@@ -132,8 +132,8 @@ def run(
     of 500 seeds or more reaches less than 95 % of the expected rare states.
     """
     from dynamo.sim.bugs import BUGS
-    from dynamo.sim.campaigns.sometimes import RARE_STATES
-    from dynamo.sim.campaigns.tally import CampaignTotals
+    from dynamo.sim.campaigns.rare_states import RARE_STATES
+    from dynamo.sim.campaigns.totals import CampaignTotals
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
@@ -211,7 +211,7 @@ def _campaign(
     start: int,
     total: int | None,
 ) -> None:
-    from dynamo.sim.campaigns.farm import WorkerPool
+    from dynamo.sim.campaigns.worker_pool import WorkerPool
 
     with (
         ProgressLine(
@@ -307,8 +307,8 @@ def zoo(
     0 if every bug is caught and, when all bugs are run, every invariant is the first to report at
     least one.
     """
-    from dynamo.sim.campaigns.farm import WorkerPool
-    from dynamo.sim.campaigns.hunt import BugSearch
+    from dynamo.sim.campaigns.bug_search import BugSearch
+    from dynamo.sim.campaigns.worker_pool import WorkerPool
 
     search = BugSearch(names, seeds_max, profile)
     try:

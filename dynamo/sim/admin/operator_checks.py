@@ -19,7 +19,7 @@ from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values import crdt
 from dynamo.sim.admin.inspector import AdminEndpoint
-from dynamo.sim.cluster.census import ADMIN_NAME, placeholder_key
+from dynamo.sim.cluster.global_view import ADMIN_NAME, placeholder_key
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from dynamo.sim.bugs import (
     clients,
+    clones,
     conditions,
     deletes,
     dots,
@@ -27,14 +28,13 @@ from dynamo.sim.bugs import (
     membership,
     merges,
     moves,
-    names,
     overwrites,
     quorums,
     replication,
     slow_links,
     watches,
 )
-from dynamo.sim.bugs.entry import InjectedBug, Patcher
+from dynamo.sim.bugs.registry import InjectedBug, Patcher
 from dynamo.sim.runs.simulation import Draw, Report, run
 
 __all__ = ["BUGS", "Detection", "InjectedBug", "Patcher", "run_with_bug", "search"]
@@ -53,7 +53,7 @@ BUGS: dict[str, InjectedBug] = {
         clients,
         merges,
         moves,
-        names,
+        clones,
         membership,
         conditions,
         groups,

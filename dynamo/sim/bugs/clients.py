@@ -14,9 +14,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import writes
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, LOSSY, RACES, scenario_with
-from dynamo.sim.clients import acts
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import COORDINATOR_CRASHES, LOSSY, RACES, scenario_with
+from dynamo.sim.clients import actions
 from dynamo.sim.clients.workload import SimClient
 from dynamo.sim.hardware.network import NetworkConditions
 
@@ -173,4 +173,4 @@ def merge_function_drops(patcher: Patcher) -> None:
     def union(siblings: Sequence[Any]) -> Any:
         return list(siblings[0])
 
-    patcher.set(acts, "union", union)
+    patcher.set(actions, "union", union)

@@ -11,8 +11,8 @@ from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LOSSY, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import LOSSY, scenario_with
 
 bug = BugRegistry("conditions")
 

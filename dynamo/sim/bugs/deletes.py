@@ -11,7 +11,7 @@ from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
 from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import SweepMarks
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import Draw, deletes, returns
 

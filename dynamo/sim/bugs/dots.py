@@ -20,8 +20,8 @@ from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import tree_hash
-from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
-from dynamo.sim.bugs.needs import (
+from dynamo.sim.bugs.registry import BugRegistry, Patcher, SameBytes
+from dynamo.sim.bugs.triggers import (
     BLIND_WRITES,
     CRASHES,
     RACES,

@@ -13,8 +13,8 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LATE, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import LATE, scenario_with
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.runs.profiles import Draw
 

@@ -10,8 +10,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import group_pages, ranges
 from dynamo.core.coordinator.group_pages import KeyPage
 from dynamo.core.coordinator.ranges import Ranges
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import UNREPAIRED, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import UNREPAIRED, scenario_with
 
 bug = BugRegistry("groups")
 

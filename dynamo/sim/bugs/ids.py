@@ -8,8 +8,8 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import COORDINATOR_CRASHES, FORWARDS, crashing
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import COORDINATOR_CRASHES, FORWARDS, crashing
 from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry()

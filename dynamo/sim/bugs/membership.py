@@ -10,8 +10,8 @@ from dynamo.core.cluster.items import IN, LEFT, NodeRecord
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import (
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import (
     CONTESTED,
     FORCE_REMOVED,
     LEAVING,

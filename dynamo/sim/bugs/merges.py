@@ -8,8 +8,8 @@ from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
 from dynamo.core.values.crdt import MAP, SET, CrdtState, DotStore
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import scenario_with
 
 bug = BugRegistry()
 

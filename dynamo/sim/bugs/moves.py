@@ -18,8 +18,8 @@ from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import AcceptorState, PaxosAttempt
 from dynamo.core.safety.sync_status import SyncStatus
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import (
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import (
     CONTESTED,
     CROSSING_BALLOTS,
     FORCE_REMOVED,

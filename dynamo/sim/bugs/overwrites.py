@@ -12,8 +12,8 @@ from dynamo.core.cluster.ringtime import RingTime
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import UNDER_REPLICATED, crashing, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import UNDER_REPLICATED, crashing, scenario_with
 
 bug = BugRegistry()
 

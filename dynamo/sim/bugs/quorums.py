@@ -19,8 +19,8 @@ from dynamo.core.node import Node
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import (
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import (
     CRASHES,
     FORWARDS,
     LATE,

@@ -30,8 +30,8 @@ from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.safety.rollback import RollbackDetector
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import CRASHES, RACES, UNREPAIRED, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import CRASHES, RACES, UNREPAIRED, scenario_with
 from dynamo.storage.contract import StoreError
 from dynamo.storage.memory import MemoryStore
 

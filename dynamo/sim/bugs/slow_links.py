@@ -8,7 +8,7 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import ForwardOperation
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.runs.profiles import Draw, wan
 
 bug = BugRegistry("wan")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dynamo.client.watching.subscriptions import Subscriptions
 from dynamo.client.watching.versions import Version
 from dynamo.core.coordinator.waiters import Topic, Waiters
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import LOSSY, scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import LOSSY, scenario_with
 from dynamo.sim.hardware.network import NetworkConditions
 
 bug = BugRegistry("groups")

@@ -1,4 +1,5 @@
 """Campaigns: many runs in worker processes, optionally with injected bugs.
 
-Start with `farm`, then read `hunt`. `sometimes` lists the rare states that a campaign must reach.
+Start with `worker_pool`, then read `bug_search`. `rare_states` lists the rare states that a
+campaign must reach.
 """

@@ -21,8 +21,8 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster.lineage import same_ring
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
-from dynamo.sim.cluster.census import CLUSTER
-from dynamo.sim.hardware.agenda import EventQueue
+from dynamo.sim.cluster.global_view import CLUSTER
+from dynamo.sim.hardware.event_queue import EventQueue
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Delivery, Frame, Network, NetworkConditions
 

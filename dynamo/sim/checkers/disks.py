@@ -9,10 +9,10 @@ in `oracle`.
     HintChecker          I9         a hint is kept until its target has the data; counts add up
     BootChecker          I11        a store's boot counter increases
     LimitChecker         I15        every table is within its limit, and empty when idle
-    AvailabilityChecker  I13        see `reach`
+    AvailabilityChecker  I13        see `availability`
     OwnershipChecker     I10 I11    see `ownership`
-    CrdtChecker          I7 I8      see `merging`
-    LwwChecker           I1 I4 I5   see `lasting`
+    CrdtChecker          I7 I8      see `crdts`
+    LwwChecker           I1 I4 I5   see `lww`
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
+from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
-from dynamo.sim.checkers.lasting import LwwChecker
-from dynamo.sim.checkers.merging import CrdtChecker
+from dynamo.sim.checkers.crdts import CrdtChecker
+from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
-from dynamo.sim.checkers.reach import AvailabilityChecker
 from dynamo.sim.hardware.machine import Host
 
 if TYPE_CHECKING:

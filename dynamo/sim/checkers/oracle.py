@@ -8,8 +8,8 @@ The ring is *at rest* once faults and clients have stopped and it has converged.
 exact: a key's values must be the maximal elements of the acknowledged writes and of the
 unknown-outcome writes that took effect. A delete is a write without a value.
 
-Invariants that clients cannot observe are checked by the classes in `disks` and `reach`.
-`verdict` checks the whole ring at rest. A new invariant is a class there or a method here.
+Invariants that clients cannot observe are checked by the classes in `disks` and `availability`.
+`final_checks` checks the whole ring at rest. A new invariant is a class there or a method here.
 
 Violations are reported under these ids, each checked in whole or in part:
 
@@ -32,7 +32,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 is unknown), as does each `modify` call (`modifying`)
   I8   whole    no acknowledged set element is missing and no removed one returns, in CRDT sets,
                 maps and sets stored as siblings (an add sent to two nodes may arrive late and
-                restore its element: see `merging`)
+                restore its element: see `crdts`)
   I9   whole    no hint is deleted before its target replica has the data; created always equals
                 delivered plus pending; no hint remains at rest
   I10  whole    a partition's owners are distinct, registers never regress, switched versions form
@@ -42,7 +42,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 reach the ring, only one serves
   I12  whole    a put is on W disks when it is acknowledged, and synced if it requested that
   I13  whole    an operation finishes by its deadline, and succeeds if enough nodes were reachable
-                throughout (`reach`)
+                throughout (`availability`)
   I14  whole    every response and commit has exactly the bytes that were written; no record is
                 corrupt at rest
   I15  part     the tables, caches and queues of nodes and clients stay within their limits and are
@@ -62,7 +62,7 @@ Violations are reported under these ids, each checked in whole or in part:
 A retried put may be stored under two dots, and a copy isolated by a network partition may reappear
 after the other was superseded. This is unavoidable, so it is counted instead of reported. The
 exemption applies only to writes with several attempts, and only when messages can be lost or held
-(`cuts`) or once a host serves clients but cannot reach its peers (`endure`).
+(`cuts`) or once a host serves clients but cannot reach its peers (`liveness`).
 """
 
 from __future__ import annotations

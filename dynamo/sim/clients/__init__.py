@@ -1,4 +1,4 @@
 """Simulated applications that use the production client engine.
 
-Start with `workload`, then read `acts` for their actions.
+Start with `workload`, then read `actions`.
 """

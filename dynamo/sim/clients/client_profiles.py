@@ -43,7 +43,7 @@ def strict(config: Config, copies: int) -> Levels:
 
 @dataclass(frozen=True, slots=True)
 class ClientProfile:
-    """How one client behaves. `weights` by action, see `acts`."""
+    """How one client behaves. `weights` by action, see `actions`."""
 
     weights: dict[str, int]
     keys: int = 4  # shared keys it chooses from

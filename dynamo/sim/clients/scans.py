@@ -18,7 +18,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.sim.checkers.merging import PREFIX
+from dynamo.sim.checkers.crdts import PREFIX
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 

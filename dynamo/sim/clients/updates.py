@@ -1,4 +1,4 @@
-"""Client actions on CRDTs and last-write-wins buckets (checked in `merging` and `lasting`).
+"""Client actions on CRDTs and last-write-wins buckets (checked in `crdts` and `lww`).
 
 count     increment, decrement or read a counter
 tag       add an element to a set, remove an observed one, or read the set
@@ -16,10 +16,8 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
-from dynamo.sim.checkers import lasting
-from dynamo.sim.checkers.disks import FEW_IDS
-from dynamo.sim.checkers.history import INFO
-from dynamo.sim.checkers.merging import (
+from dynamo.sim.checkers import lww
+from dynamo.sim.checkers.crdts import (
     BUCKET,
     ELEMENTS,
     INNER,
@@ -30,6 +28,8 @@ from dynamo.sim.checkers.merging import (
     merged_of,
     shown,
 )
+from dynamo.sim.checkers.disks import FEW_IDS
+from dynamo.sim.checkers.history import INFO
 from dynamo.sim.clients.workload import (
     BLANK,
     OWN_LEVELS,
@@ -154,9 +154,9 @@ def fill(client: SimClient) -> Lane:
 
 
 def last(client: SimClient) -> Lane:
-    key = ring.full_key(lasting.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
+    key = ring.full_key(lww.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
     levels, known = _levels(client), None
-    checker = lasting.lww_checker(client.world)
+    checker = lww.lww_checker(client.world)
     checker.look()
     mode = client.rng.choice((m.AUTO, m.AUTO, m.BLIND, m.CAUSAL))
     if mode == m.CAUSAL:

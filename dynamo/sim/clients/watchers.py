@@ -24,9 +24,9 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
+from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
 from dynamo.sim.checkers.history import Seen
 from dynamo.sim.checkers.oracle import uid_of
-from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS
 from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.groups import HEADS, NUMBERS

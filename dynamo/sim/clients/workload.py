@@ -1,9 +1,9 @@
 """Simulated clients that run concurrent operations and track what they have observed.
 
 Each client uses the production engine, including routing, retries, put ids and deadlines. It has
-several *lanes* that each run actions in sequence (see `acts`), so its calls overlap. Every written
-value is unique and identifies its write. For each key, a client keeps a response's context, which
-it sends to the ring, and the values in that response, which it reports to the oracle.
+several *lanes* that each run actions in sequence (see `actions`), so its calls overlap. Every
+written value is unique and identifies its write. For each key, a client keeps a response's context,
+which it sends to the ring, and the values in that response, which it reports to the oracle.
 
 A lane is a generator. It yields either operations, which it gets back when they finish, or a time
 to wait. An action thus reads like ordinary code:

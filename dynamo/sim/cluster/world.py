@@ -9,7 +9,7 @@ lifecycle are simulated.
     wake      a client checks its deadlines
 
 A node can crash before a commit, after it or while sending (see `machine`). Disks survive crashes
-and lose data only through the faults in `losses`.
+and lose data only through the faults in `disk_faults`.
 
 Every event is hashed into `digest`, which is the same for a seed in every process. Turn `tracing`
 off if the digest is not needed.
@@ -32,16 +32,16 @@ from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
+from dynamo.sim.checkers.convergence import unsettled
 from dynamo.sim.checkers.disks import CHECKERS, ViolationSnapshot, snapshot_violation
 from dynamo.sim.checkers.oracle import Oracle
-from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.checkers.trace import Trace
-from dynamo.sim.cluster.attended import ClientScheduler
-from dynamo.sim.cluster.census import CLUSTER, GlobalView
+from dynamo.sim.cluster.client_scheduler import ClientScheduler
 from dynamo.sim.cluster.clones import Clones
-from dynamo.sim.cluster.losses import DiskFaults
-from dynamo.sim.hardware.agenda import EventQueue
+from dynamo.sim.cluster.disk_faults import DiskFaults
+from dynamo.sim.cluster.global_view import CLUSTER, GlobalView
 from dynamo.sim.hardware.endpoint import Endpoint
+from dynamo.sim.hardware.event_queue import EventQueue
 from dynamo.sim.hardware.machine import (
     AFTER_COMMIT,
     BEFORE_COMMIT,
@@ -206,7 +206,7 @@ class World:
         self.now_ms = max(self.now_ms, until_ms)
 
     def mark(self, what: str, count: int = 1) -> None:
-        """Count a state worth reaching (see `campaigns.sometimes`)."""
+        """Count a state worth reaching (see `campaigns.rare_states`)."""
         self.marks[what] = self.marks.get(what, 0) + count
 
     # --- frames ---------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from dynamo.core.cluster.items import Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
-from dynamo.sim.checkers.rest import only_copy
+from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
 

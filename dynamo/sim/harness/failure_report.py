@@ -18,8 +18,8 @@ from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.ring import SimulatedCluster
-from dynamo.sim.runs.story import tell
-from dynamo.sim.runs.wording import KNOWN, NAMES
+from dynamo.sim.runs.timeline import tell
+from dynamo.sim.runs.timeline_text import KNOWN, NAMES
 
 HEAD = "dynamo: "
 SHOWN_EVENTS = ("fault", "killed", "start", "wiped", "taken back")

@@ -33,7 +33,7 @@ from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs import growth
+from dynamo.sim.runs import ring_changes
 
 FAULTS_LISTED = 20  # faults listed in a scenario's description
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
@@ -88,7 +88,7 @@ class Draw:
     # How fast each monotonic clock runs, in parts per million above true.
     drift: tuple[int, ...] = ()
     forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their probabilities
-    # Hosts that stay broken in the liveness phase, and how, if quorums allow; see `endure`.
+    # Hosts that stay broken in the liveness phase, and how, if quorums allow; see `liveness`.
     broken: tuple[tuple[str, str], ...] = ()
     core_ms: int = 0  # how long clients continue in that phase
     steps: tuple[Step, ...] = ()  # operator actions; see `operators`
@@ -297,11 +297,11 @@ def membership(seed: int) -> Draw:
         transfer_bytes_per_s=rng.choice((20_000, 1 << 25)),
     )
     load_ms = rng.choice((6_000, 10_000, 15_000))
-    steps = growth.StepGenerator(rng, scenario.names, load_ms, n).draw()
+    steps = ring_changes.StepGenerator(rng, scenario.names, load_ms, n).draw()
     return replace(
         scenario,
         config=config,
-        kinds=growth.kinds(rng),
+        kinds=ring_changes.kinds(rng),
         steps=steps,
         load_ms=load_ms,
         singly=False,

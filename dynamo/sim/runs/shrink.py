@@ -29,7 +29,7 @@ from dynamo.core.base.config import Config
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs.regress import plain
+from dynamo.sim.runs.regressions import plain
 from dynamo.sim.runs.simulation import Draw, faults_of
 
 STILL = NetworkConditions(jitter_ms=0)

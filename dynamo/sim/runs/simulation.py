@@ -2,7 +2,7 @@
 
     draw      generate the ring, settings, network conditions, faults and clients
     safety    clients work while faults are injected
-    liveness  some hosts stay broken, and the others must make progress (`endure`)
+    liveness  some hosts stay broken, and the others must make progress (`liveness`)
     healing   all faults end, all nodes run, and clients have stopped
     rest      hints drain and replicas converge, within a time derived from the settings
     reading   every key is read from all its replicas
@@ -23,9 +23,9 @@ from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import StepRunner
 from dynamo.sim.checkers.handoff import HandoffChecker
-from dynamo.sim.checkers.lasting import install
+from dynamo.sim.checkers.lww import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
-from dynamo.sim.clients.acts import BUCKETS, choose
+from dynamo.sim.clients.actions import BUCKETS, choose
 from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
 from dynamo.sim.cluster.world import World
@@ -33,11 +33,11 @@ from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
-from dynamo.sim.runs import verdict
-from dynamo.sim.runs.endure import LivenessPhase
+from dynamo.sim.runs import final_checks
+from dynamo.sim.runs.liveness import LivenessPhase
+from dynamo.sim.runs.memoize import Memoized
 from dynamo.sim.runs.profiles import Draw, draw
-from dynamo.sim.runs.recall import Memoized
-from dynamo.sim.runs.story import tell
+from dynamo.sim.runs.timeline import tell
 
 __all__ = ["Draw", "Report", "draw", "faults_of", "run"]
 
@@ -113,7 +113,9 @@ def run(
             watches = _load(scenario, world, forced, clients)
             rested_ms = _await_convergence(scenario, world)
             watches.check()
-            verdict.check_all(world, lambda: _await_convergence(scenario, world), scenario.rest_ms)
+            final_checks.check_all(
+                world, lambda: _await_convergence(scenario, world), scenario.rest_ms
+            )
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too

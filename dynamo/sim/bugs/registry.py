@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from dynamo.sim.bugs.needs import DEFAULT_TRIGGER, Trigger
+from dynamo.sim.bugs.triggers import DEFAULT_TRIGGER, Trigger
 from dynamo.sim.runs.profiles import PROFILES, Draw, short
 
 _ABSENT = object()

@@ -23,10 +23,10 @@ import random
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS, has_tiny_tables
+from dynamo.sim.checkers.convergence import unsettled
 from dynamo.sim.checkers.history import FAIL, INFO
-from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS, has_tiny_tables
-from dynamo.sim.checkers.rest import unsettled
-from dynamo.sim.clients.acts import choose
+from dynamo.sim.clients.actions import choose
 from dynamo.sim.clients.workload import ClientProfile, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across, one_way

@@ -16,16 +16,16 @@ from dynamo.core.base.spaces import CORRUPT, HINTS, IDS, META, OBJECTS, RING
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
-from dynamo.sim.campaigns.sometimes import GROUPS, RARE_STATES, missed
-from dynamo.sim.checkers import disks, lasting
+from dynamo.sim.campaigns.rare_states import GROUPS, RARE_STATES, missed
+from dynamo.sim.checkers import disks, lww
 from dynamo.sim.checkers.checker import Changes, Checker
-from dynamo.sim.checkers.lasting import LwwChecker
+from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Host, SimulatedCrash
 from dynamo.sim.hardware.network import Network, NetworkConditions, across
-from dynamo.sim.runs import verdict
+from dynamo.sim.runs import final_checks
 from tests.support.sim_config import CONFIG
 
 KEY = ring.full_key(b"sim", b"k")
@@ -355,7 +355,7 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
     node.exchange.hurry([peer])
     world.run_until(world.now_ms + 4_000)
     assert node.exchange.schedule._in_flight
-    verdict._drain(world)
+    final_checks._drain(world)
     assert not node.exchange.schedule._in_flight
     for checker in world.judges:
         checker.at_rest()
@@ -463,21 +463,21 @@ def test_row_of_an_unwritten_key_is_reported_at_rest(bench: Bench) -> None:
         name: {storage_key: encode_record(storage_key, dvv.encode([(A, 1, [])]))}
         for name in ("n1",)
     }
-    verdict._check_rows(bench.world, rows)
+    final_checks._check_rows(bench.world, rows)
     assert "I2" in bench.numbers()
 
 
 def test_corrupt_row_is_reported_at_rest(bench: Bench) -> None:
     rows = {name: {SKEY: b"12345678"} for name in bench.owners}
-    verdict._check_rows(bench.world, rows)
+    final_checks._check_rows(bench.world, rows)
     assert bench.numbers() == ["I14"] * 3
 
 
 def test_visible_expired_value_is_reported_at_rest(bench: Bench) -> None:
     ends = {"a1": 500}
-    verdict._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 499)
+    final_checks._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 499)
     assert bench.numbers() == []
-    verdict._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 500)
+    final_checks._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 500)
     assert bench.numbers() == ["I3"]
 
 
@@ -515,12 +515,12 @@ def test_rare_states_are_unique_and_described() -> None:
 def last_writes() -> tuple[Oracle, LwwChecker, bytes]:
     """Acknowledge concurrent writes a and b, then c from a client that had seen a."""
     world = Bench().world
-    key = lasting.PREFIX + b"k"
+    key = lww.PREFIX + b"k"
     for uid, seen in (("a", 0), ("b", 0), ("c", 1)):
         write = world.oracle.begin_write(key, uid, seen, 300)
         write.payload = b"\0" + uid.encode()
         world.oracle.end_write(write, OK, 310, strict=True)
-    return world.oracle, lasting.lww_checker(world), key
+    return world.oracle, lww.lww_checker(world), key
 
 
 @pytest.mark.parametrize(
@@ -556,12 +556,12 @@ def test_strict_read_of_a_superseded_winner_is_reported():
 
 def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties() -> None:
     world = Bench().world
-    checker = lasting.lww_checker(world)
+    checker = lww.lww_checker(world)
     assert checker.excuses(world.now_ms)  # the properties are not set yet
-    lasting.establish(world)
+    lww.establish(world)
     world.run_until(world.now_ms + 1)
     assert not checker.excuses(world.now_ms)
-    del world.hosts["n2"].node.cluster.properties[lasting.BUCKET.hex()]
+    del world.hosts["n2"].node.cluster.properties[lww.BUCKET.hex()]
     assert checker.excuses(world.now_ms)
 
 

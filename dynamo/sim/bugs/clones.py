@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dynamo.core.safety.duplicates import DuplicateDetector
-from dynamo.sim.bugs.entry import BugRegistry, Patcher
-from dynamo.sim.bugs.needs import scenario_with
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import scenario_with
 
 bug = BugRegistry("clones")
 

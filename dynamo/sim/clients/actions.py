@@ -41,7 +41,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
-from dynamo.sim.checkers import lasting
+from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
@@ -361,8 +361,8 @@ ACTIONS: dict[str, Action] = {
 }
 # The buckets whose properties an action needs.
 BUCKETS = {
-    "last": (lasting.BUCKET, lasting.LAST_WRITE_WINS),
-    "clear_newest": (NEWEST_BUCKET, lasting.LAST_WRITE_WINS),
+    "last": (lww.BUCKET, lww.LAST_WRITE_WINS),
+    "clear_newest": (NEWEST_BUCKET, lww.LAST_WRITE_WINS),
     "rewrite": (TTL_BUCKET, WITH_DEFAULT_TTL),
 }
 

@@ -2,7 +2,7 @@
 
 A passing run says little unless it reaches the states in which bugs occur. Each name is a counter
 kept by the world, its clients or a node's `stats`. `missed` lists those that no seed reached, and
-`tally` defines how many may be missed.
+`totals` defines how many may be missed.
 """
 
 from __future__ import annotations

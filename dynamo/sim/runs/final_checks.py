@@ -21,12 +21,12 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import run_admin_checks
-from dynamo.sim.checkers import lasting, merging
+from dynamo.sim.checkers import crdts, lww
+from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
+from dynamo.sim.checkers.crdts import crdt_checker
 from dynamo.sim.checkers.disks import clock_of
-from dynamo.sim.checkers.lasting import lww_checker
-from dynamo.sim.checkers.merging import crdt_checker
-from dynamo.sim.checkers.reach import CLOCK_RECOVERY_MS
-from dynamo.sim.clients.acts import SET_PREFIX
+from dynamo.sim.checkers.lww import lww_checker
+from dynamo.sim.clients.actions import SET_PREFIX
 from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
@@ -180,8 +180,8 @@ def _check_key(
     ring_ms: dict[str, int],
 ) -> None:
     oracle = world.oracle
-    if key.startswith((merging.PREFIX, lasting.PREFIX)):
-        other = crdt_checker if key.startswith(merging.PREFIX) else lww_checker
+    if key.startswith((crdts.PREFIX, lww.PREFIX)):
+        other = crdt_checker if key.startswith(crdts.PREFIX) else lww_checker
         other(world).judge(
             key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
         )

@@ -22,15 +22,15 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.sim import bugs
-from dynamo.sim.campaigns.farm import WorkerPool
-from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
+from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
-from dynamo.sim.campaigns.lines import LineCoverage, ranges
-from dynamo.sim.campaigns.tally import RARE_STATES_FROM, CampaignTotals
+from dynamo.sim.campaigns.line_coverage import LineCoverage, ranges
+from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
+from dynamo.sim.campaigns.worker_pool import WorkerPool
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs import regress
+from dynamo.sim.runs import regressions
 from dynamo.sim.runs.profiles import Draw, short
-from dynamo.sim.runs.regress import Regression, RegressionFileError
+from dynamo.sim.runs.regressions import Regression, RegressionFileError
 from dynamo.sim.runs.shrink import Shrinker, Trial
 from dynamo.sim.runs.simulation import faults_of, run
 
@@ -45,7 +45,7 @@ BUG = "nothing-superseded"  # caught by the first seed that overwrites a value
 
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
 def test_regression_file_has_its_expected_outcome(file: Path) -> None:
-    regression = regress.read(file.read_text("utf-8"), file.name)
+    regression = regressions.read(file.read_text("utf-8"), file.name)
     outcome = performed(Job(regression.draw.seed, draw=regression.draw))
     assert regression.as_expected(outcome.numbers), f"{regression.sentence}\n{outcome.story}"
 
@@ -54,14 +54,14 @@ def test_regression_file_has_its_expected_outcome(file: Path) -> None:
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
 def test_regression_file_still_fails_with_its_bug_injected(file: Path) -> None:
     """If this fails, the run has changed: shrink a new seed that catches the bug."""
-    regression = regress.read(file.read_text("utf-8"), file.name)
+    regression = regressions.read(file.read_text("utf-8"), file.name)
     if regression.plant:
         job = Job(regression.draw.seed, draw=regression.draw, bug=regression.plant, story=False)
         assert regression.violated in performed(job).numbers
 
 
 def performed(job: Job) -> Outcome:
-    from dynamo.sim.campaigns.farm import perform
+    from dynamo.sim.campaigns.worker_pool import perform
 
     return perform(job)
 
@@ -74,13 +74,13 @@ def a_regression(**changes: Any) -> Regression:
 
 def test_regression_file_round_trip_gives_the_same_run() -> None:
     written = a_regression()
-    read = regress.read(regress.write(written))
+    read = regressions.read(regressions.write(written))
     assert read == written
     assert run(read.draw).digest == run(short(4)).digest
 
 
 def test_regression_file_is_readable() -> None:
-    lines = regress.write(a_regression()).splitlines()
+    lines = regressions.write(a_regression()).splitlines()
     assert max(map(len, lines)) <= 100
     faults = [line for line in lines if '"kill"' in line or '"split"' in line]
     assert len(faults) <= len(faults_of(short(4)))
@@ -102,10 +102,10 @@ def test_regression_file_is_readable() -> None:
 def test_invalid_regression_file_is_rejected_with_a_reason(
     change: Callable[[str], str], complaint: str
 ) -> None:
-    text = regress.write(a_regression())
+    text = regressions.write(a_regression())
     assert change(text) != text
     with pytest.raises(RegressionFileError, match=complaint) as caught:
-        regress.read(change(text), "a.json")
+        regressions.read(change(text), "a.json")
     assert str(caught.value).startswith("a.json is")
 
 
@@ -276,20 +276,20 @@ real = Node.commit
 Node.commit = lambda self: sorted(real(self), key=lambda one: hash(str(one[0])))
 """
 HANGS = """
-import dynamo.sim.campaigns.farm as farm
-real = farm.perform
+from dynamo.sim.campaigns import worker_pool
+real = worker_pool.perform
 def perform(job):
     while job.seed == 3:
         pass
     return real(job)
-farm.perform = perform
+worker_pool.perform = perform
 """
 DIES = HANGS.replace("while", "if").replace("pass", "print('last words'); import os; os.abort()")
 RAISES = HANGS.replace("while", "if").replace("pass", "raise OSError('a broken simulator')")
 
 
 def a_pool(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> WorkerPool:
-    source = prelude + "\nfrom dynamo.sim.campaigns.farm import serve\nserve()"
+    source = prelude + "\nfrom dynamo.sim.campaigns.worker_pool import serve\nserve()"
     return WorkerPool(jobs, limit_s=limit_s, command=["-c", source])
 
 
@@ -493,7 +493,7 @@ def test_shrunk_file_reproduces_the_failure(
     summary = json.loads(out)
     assert code == 0
     assert summary["events"] < summary["events_before"]
-    regression = regress.read(file.read_text("utf-8"))
+    regression = regressions.read(file.read_text("utf-8"))
     assert (regression.violated, regression.plant, regression.expected) == (
         summary["number"],
         BUG,
@@ -566,7 +566,7 @@ def test_hunt_reports_uncaught_bugs_and_unexercised_invariants() -> None:
 def test_list_of_judged_invariants_matches_the_source() -> None:
     folder = Path(bugs.__file__).parent
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
-    texts = [file.read_text("utf-8") for file in files if file.stem != "hunt"]
+    texts = [file.read_text("utf-8") for file in files if file.stem != "bug_search"]
     in_source = {number for text in texts for number in re.findall(r'"([IDL]\d+)"', text)}
     assert in_source == set(INVARIANTS)
 

@@ -1,7 +1,7 @@
 """Injected bugs: each is caught by the right invariant and removed afterwards.
 
-    python -m pytest tests/sim/test_zoo.py    each bug in a scenario tailored to it
-    dynamo sim zoo                            the same bugs under ordinary seeds
+    python -m pytest tests/sim/test_bugs.py    each bug in a scenario tailored to it
+    dynamo sim zoo                             the same bugs under ordinary seeds
 
 No seeds are hard-coded, because any change to the core changes what a seed does. Instead, each bug
 has a scenario in which at least one seed in ten catches it. Most are caught by the first seed.
@@ -27,8 +27,8 @@ import dynamo.sim
 import dynamo.storage
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.sim import bugs, run
-from dynamo.sim.bugs import needs
-from dynamo.sim.campaigns.hunt import INVARIANTS, BugSearch
+from dynamo.sim.bugs import triggers
+from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.runs.profiles import PROFILES, short
 
 # A test may wait for a pool that is still working on earlier bugs.
@@ -46,7 +46,7 @@ EVERY_INVARIANT = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
 
 
 @cache
-def clean(trigger: needs.Trigger, seed: int) -> bool:
+def clean(trigger: triggers.Trigger, seed: int) -> bool:
     """Return whether the seed passes without the bug. If not, its failure proves nothing."""
     return not run(trigger(short(seed)), tracing=False, brief=True).violations
 
@@ -84,7 +84,7 @@ def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(
 
 
 def test_partition_moves_complete_in_the_contested_scenario() -> None:
-    report = run(needs.CONTESTED(short(2)))
+    report = run(triggers.CONTESTED(short(2)))
     assert not report.violations, report.story()
     assert report.marks["moves_switched"] > 0
     assert {name for name, _ in report.draw.forced if report.marks[f"forced {name}"]}
@@ -113,7 +113,7 @@ def modules() -> Iterator[ModuleType]:
             if module_info.name.rpartition(".")[2] not in (
                 "aio",
                 "blocking",
-                "farm",
+                "worker_pool",
                 "rocks",
                 "turns",
                 "wires",

@@ -27,7 +27,7 @@ from dynamo.core.values.crdt import NAMES as TYPES
 from dynamo.sim.checkers.disks import hints_of, rows_of
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.cluster.world import World
-from dynamo.sim.runs.wording import ActorNames, fault_in_words, listed, writes_in_words
+from dynamo.sim.runs.timeline_text import ActorNames, fault_in_words, listed, writes_in_words
 
 _HIDDEN = ("node", "step", "client")
 

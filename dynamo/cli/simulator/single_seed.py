@@ -12,7 +12,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.simulator.simshared import (
+from dynamo.cli.simulator.shared import (
     LIMIT,
     PLANT,
     PROFILE,
@@ -57,7 +57,7 @@ def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
     """Return the job for a seed or a regression file."""
     from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.jobs import Job
-    from dynamo.sim.runs import regress
+    from dynamo.sim.runs import regressions
     from dynamo.sim.runs.profiles import PROFILES
 
     if isinstance(what, int):
@@ -66,8 +66,8 @@ def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
         bug = BUGS[bug_name]
         return Job(what, bug.profile_for(profile), bug_name, bug.draw(what, profile))
     try:
-        regression = regress.read(read_text(what), str(what))
-    except (regress.RegressionFileError, EncodingError) as error:
+        regression = regressions.read(read_text(what), str(what))
+    except (regressions.RegressionFileError, EncodingError) as error:
         raise click.UsageError(str(error)) from None
     return Job(
         regression.draw.seed, regression.draw.profile, bug_name or regression.plant, regression.draw
@@ -111,7 +111,7 @@ def replay(
     """
     from dynamo.sim.bugs import BUGS
     from dynamo.sim.runs.simulation import run
-    from dynamo.sim.runs.story import tell
+    from dynamo.sim.runs.timeline import tell
 
     job = job_for(what, profile, plant)
     assert job.draw is not None
@@ -145,7 +145,7 @@ def key_label(key: bytes) -> str:
 
 
 def _replay_json(report: Report, job: Job, key: bytes, story: list[str]) -> dict[str, Any]:
-    from dynamo.sim.runs.regress import plain
+    from dynamo.sim.runs.regressions import plain
 
     return {
         "seed": report.draw.seed,
@@ -242,8 +242,8 @@ def shrink(
     runs the file from then on, and it must pass once the bug is fixed. The exit code is 0 if the
     file was written, and 1 if there was nothing to shrink.
     """
-    from dynamo.sim.campaigns.farm import WorkerPool
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
+    from dynamo.sim.campaigns.worker_pool import WorkerPool
 
     job = job_for(what, profile, plant)
     with WorkerPool(1, limit_s=limit) as pool:
@@ -257,9 +257,9 @@ def shrink(
         last = pool.one(_as_job(job, shrinker.best, number, story=True))
     regression = _regression(shrinker, job, number, last, sentence)
     path = out or (SEEDS if SEEDS.is_dir() else Path()) / f"{number}-{job.seed}.json"
-    from dynamo.sim.runs import regress
+    from dynamo.sim.runs import regressions
 
-    path.write_text(regress.write(regression), "utf-8")
+    path.write_text(regressions.write(regression), "utf-8")
     summary = {
         "file": str(path),
         "number": number,
@@ -271,7 +271,7 @@ def shrink(
         "commit": revision(),
     }
     if shell.json:
-        shell.emit({**summary, "draw": regress.plain(shrinker.best), "story": last.story})
+        shell.emit({**summary, "draw": regressions.plain(shrinker.best), "story": last.story})
     else:
         shell.print(last.story)
         shell.print(_shrunk_text(summary))
@@ -347,7 +347,7 @@ def _progress(shrinker: Shrinker, left_s: float) -> str:
 def _regression(
     shrinker: Shrinker, job: Job, number: str, last: Outcome, sentence: str | None
 ) -> Any:
-    from dynamo.sim.runs.regress import Regression
+    from dynamo.sim.runs.regressions import Regression
 
     violation_text = next((text for which, _, text in last.violations if which == number), "")
     return Regression(
@@ -409,7 +409,7 @@ def _shrunk_text(summary: dict[str, Any]) -> str:
 )
 def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> int:
     """Measure the simulator's line coverage of dynamo/core."""
-    from dynamo.sim.campaigns.lines import ranges
+    from dynamo.sim.campaigns.line_coverage import ranges
     from dynamo.sim.runs.profiles import PROFILES, in_turn
     from dynamo.sim.runs.simulation import run
 
@@ -453,7 +453,7 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
 def core_lines() -> Any:
     """Return a coverage tracer for every function in dynamo/core."""
     import dynamo.core
-    from dynamo.sim.campaigns.lines import LineCoverage
+    from dynamo.sim.campaigns.line_coverage import LineCoverage
 
     assert dynamo.core.__file__ is not None
     files = sorted(Path(dynamo.core.__file__).parent.rglob("*.py"))

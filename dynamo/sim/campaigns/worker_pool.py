@@ -1,7 +1,8 @@
 """Runs seeds in supervised worker processes.
 
-Each worker runs `python -m dynamo.sim.campaigns.farm`, reads one JSON job per line from standard
-input, and writes one JSON result for each. The standard library's pools lack three guarantees:
+Each worker runs `python -m dynamo.sim.campaigns.worker_pool`, reads one JSON job per line from
+standard input, and writes one JSON result for each. The standard library's pools lack three
+guarantees:
 
 - A hang or crash fails only that seed. A worker is killed after `limit_s` of CPU time, and the
   campaign continues.
@@ -39,7 +40,7 @@ from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outco
 from dynamo.sim.runs.simulation import run
 
 LIMIT_S = 60.0
-COMMAND = ("-m", "dynamo.sim.campaigns.farm")
+COMMAND = ("-m", "dynamo.sim.campaigns.worker_pool")
 WALL_TIME_FACTOR = 10  # the real-time limit, as a multiple of the CPU time limit
 TICK_S = 0.2
 EXIT_WAIT_S = 2.0

@@ -2,7 +2,7 @@
 
 A campaign passes if every seed finishes without a violation and repeated seeds give the same
 digest. With `RARE_STATES_FROM` seeds or more, it must also reach `RARE_STATES_SHARE` of the states
-in `sometimes.RARE_STATES`, so that it cannot pass by exercising nothing.
+in `rare_states.RARE_STATES`, so that it cannot pass by exercising nothing.
 """
 
 from __future__ import annotations
