@@ -20,7 +20,7 @@ attempts. In a measurement, throughput fell from 5,800 to 40 operations per seco
 The cost of a request is measured as the CPU time of whole turns, so a slow disk does not count as
 work. `per_s` is the operator's rate limit, and uses the same queue.
 
-Sources: Nichols and Jacobson, CoDel, 2012 (judge a queue by waiting time, not by length); Maurer,
+Sources: Nichols and Jacobson, CoDel, 2012 (measure a queue by waiting time, not by length); Maurer,
 "Fail at Scale", 2015.
 """
 
@@ -41,52 +41,54 @@ TURN_BATCH = 512
 WAIT_MS = 40
 # A request that has still waited this long has been abandoned by its client, or soon will be.
 LATE_MS = 2 * WAIT_MS
-ROOM_MIN = 4  # client requests per turn, regardless of peer traffic
-RESERVED = 64  # admin and ring requests that may bypass the queue in one turn
+SLOTS_MIN = 4  # client requests per turn, regardless of peer traffic
+BYPASS_MAX = 64  # admin and ring requests that may bypass the queue in one turn
 MEASURED_MIN = 32  # messages; the cost of a smaller turn is mostly fixed overhead
 BURST_MS = 50  # the window over which the operator's rate limit applies
 PAUSE_MS = 5  # between turns while the rate limit is holding clients back, to form small batches
 WAITING_BYTES_MAX = 64 << 20
 TURN_BYTES = 8 << 20
 
-LIMITED: m.Kinds = frozenset((m.Put, m.Get, m.Scan, m.Range))
+LIMITED_KINDS: m.Kinds = frozenset((m.Put, m.Get, m.Scan, m.Range))
 
 Request = tuple[Any, m.Request, int]  # client, message, sent_at_ms
 
 
 class Admission:
-    """The queue of client requests. `refused` holds those to reject with OVERLOADED."""
+    """The queue of client requests. `rejected` holds those to reject with OVERLOADED."""
 
     __slots__ = (
-        "_bytes",
+        "_admitted_per_ms",
         "_capacity",
         "_cost_us",
         "_credit",
-        "_held",
-        "_pace",
-        "_peers",
+        "_last_turn_ms",
+        "_peer_messages",
         "_per_s",
-        "_ran_ms",
-        "_waiting",
-        "refused",
+        "_queue",
+        "_queued_by_client",
+        "_queued_bytes",
+        "rejected",
     )
 
     def __init__(self, per_s: int = 0, now_ms: int = 0) -> None:
         """`per_s` is the maximum number of requests admitted per second, or 0 for no limit."""
         self._per_s = per_s
         self._credit = per_s * BURST_MS  # thousandths of a request
-        self._waiting: deque[tuple[int, Request]] = deque()  # (enqueue time, request)
-        self._held: dict[Any, int] = {}  # client -> its number of queued requests
-        self._bytes = 0
+        self._queue: deque[tuple[int, Request]] = deque()  # (enqueue time, request)
+        self._queued_by_client: dict[Any, int] = {}  # client -> its number of queued requests
+        self._queued_bytes = 0
         self._cost_us = 50.0  # per message
         self._capacity = _capacity(self._cost_us)
-        self._pace = per_s / 1_000 or 10.0  # requests admitted per ms while others are queued
-        self._peers = 0.0  # moving average of peer messages per turn
-        self._ran_ms = now_ms
-        self.refused: list[Request] = []
+        self._admitted_per_ms = (
+            per_s / 1_000 or 10.0
+        )  # requests admitted per ms while others are queued
+        self._peer_messages = 0.0  # moving average of peer messages per turn
+        self._last_turn_ms = now_ms
+        self.rejected: list[Request] = []
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._queue)
 
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
@@ -108,7 +110,7 @@ class Admission:
             elif type(message) is m.Replicate and message.actor:  # not a repair or a handoff
                 self._credit = max(self._credit - part, -self._per_s * BURST_MS)
 
-    def patience_ms(self) -> int:
+    def poll_timeout_ms(self) -> int:
         """How long the next poll may block while requests are queued."""
         return PAUSE_MS if self._per_s and self._credit < 1_000 else 0
 
@@ -117,70 +119,72 @@ class Admission:
 
         `peers` is the number of peer messages in the same turn.
         """
-        passed_ms, self._ran_ms = now_ms - self._ran_ms, now_ms
+        elapsed_ms, self._last_turn_ms = now_ms - self._last_turn_ms, now_ms
         # Use the average. Each request causes about three peer messages in later turns, so a limit
         # based on a single turn would oscillate.
-        self._peers += (peers - self._peers) / 8
-        room = max(ROOM_MIN, int(self._capacity - self._peers))
+        self._peer_messages += (peers - self._peer_messages) / 8
+        slots = max(SLOTS_MIN, int(self._capacity - self._peer_messages))
         if self._per_s:
-            earned = self._credit + passed_ms * self._per_s
+            earned = self._credit + elapsed_ms * self._per_s
             self._credit = min(self._per_s * BURST_MS, earned)
-            room = min(room, max(0, self._credit // 1_000))
-        if not self._waiting and len(arrived) <= room:  # nearly always
+            slots = min(slots, max(0, self._credit // 1_000))
+        if not self._queue and len(arrived) <= slots:  # nearly always
             if self._per_s:
                 self._credit -= 1_000 * sum(type(x) is not m.Wait for _, x, _ in arrived)
             return arrived
-        taken: list[Request] = []
-        fresh: list[Request] = []
+        admitted: list[Request] = []
+        to_queue: list[Request] = []
         waits: list[Request] = []
         for request in arrived:
             _, message, _ = request
-            ahead = type(message) not in LIMITED and len(taken) < RESERVED
-            (waits if type(message) is m.Wait else taken if ahead else fresh).append(request)
-        waited = bool(self._waiting)
-        self._line_up(fresh, room)
-        count = self._serve(taken, room, now_ms)
+            bypass = type(message) not in LIMITED_KINDS and len(admitted) < BYPASS_MAX
+            (waits if type(message) is m.Wait else admitted if bypass else to_queue).append(request)
+        had_queue = bool(self._queue)
+        self._enqueue(to_queue, slots)
+        count = self._dequeue(admitted, slots, now_ms)
         self._credit -= 1_000 * count
-        if waited:
-            self._pace += (count / max(1, passed_ms) - self._pace) / 8
-        return taken + waits
+        if had_queue:
+            self._admitted_per_ms += (count / max(1, elapsed_ms) - self._admitted_per_ms) / 8
+        return admitted + waits
 
-    def _line_up(self, requests: list[Request], room: int) -> None:
+    def _enqueue(self, requests: list[Request], slots: int) -> None:
         """Queue the requests, and reject those that would wait too long."""
-        held = self._held
-        places = room + int(self._pace * WAIT_MS)
+        queued = self._queued_by_client
+        capacity = slots + int(self._admitted_per_ms * WAIT_MS)
         # Half of the places are reserved, in equal shares per client. Measured with two clients
         # flooding a ring: a third client's 1,200 calls had 20 attempts rejected instead of 374, and
         # its p99 was 108 ms instead of 183.
-        kept = places // (2 * len(held.keys() | {request[0] for request in requests}) or 1)
-        places -= len(self._waiting)
+        reserved = capacity // (2 * len(queued.keys() | {request[0] for request in requests}) or 1)
+        capacity -= len(self._queue)
         for request in requests:
-            size, own = _size(request), held.get(request[0], 0)
-            if (places > 0 or own < kept) and self._bytes + size <= WAITING_BYTES_MAX:
-                places -= 1
-                self._bytes += size
-                held[request[0]] = own + 1
-                self._waiting.append((self._ran_ms, request))
+            size, count = _size(request), queued.get(request[0], 0)
+            if (
+                capacity > 0 or count < reserved
+            ) and self._queued_bytes + size <= WAITING_BYTES_MAX:
+                capacity -= 1
+                self._queued_bytes += size
+                queued[request[0]] = count + 1
+                self._queue.append((self._last_turn_ms, request))
             else:
-                self.refused.append(request)
+                self.rejected.append(request)
 
-    def _serve(self, taken: list[Request], room: int, now_ms: int) -> int:
+    def _dequeue(self, admitted: list[Request], slots: int, now_ms: int) -> int:
         """Admit the oldest queued requests, and return how many."""
-        waiting, held, bytes_left, count = self._waiting, self._held, TURN_BYTES, 0
-        while waiting and count < room and bytes_left > 0:
-            since_ms, request = waiting.popleft()
+        queue, queued, bytes_left, count = self._queue, self._queued_by_client, TURN_BYTES, 0
+        while queue and count < slots and bytes_left > 0:
+            since_ms, request = queue.popleft()
             size, client = _size(request), request[0]
-            if held[client] == 1:
-                del held[client]
+            if queued[client] == 1:
+                del queued[client]
             else:
-                held[client] -= 1
-            self._bytes -= size
+                queued[client] -= 1
+            self._queued_bytes -= size
             if now_ms - since_ms > LATE_MS:
-                self.refused.append(request)
+                self.rejected.append(request)
                 continue
             bytes_left -= size
             count += 1
-            taken.append(request)
+            admitted.append(request)
         return count
 
 

@@ -303,7 +303,7 @@ class Server:
                 self._peers.retry(source, now_ms)
         if clients or self._admission:
             inbox += self._admission.admit(clients, len(inbox), now_ms)
-            if self._admission.refused:
+            if self._admission.rejected:
                 self._shed(now_ms)
         if self._settings.requests_per_s:
             table = self._node.cluster.table
@@ -337,7 +337,7 @@ class Server:
     def _patience_ms(self, wait_ms: int | None) -> int:
         patience = max(0, self._node.next_due_ms() - monotonic_ms())
         if self._admission:
-            patience = min(patience, self._admission.patience_ms())
+            patience = min(patience, self._admission.poll_timeout_ms())
         if self._clients.slow or self._peers.resolving:
             patience = min(patience, SLOW_RETRY_MS)
         return patience if wait_ms is None else min(patience, wait_ms)
@@ -507,7 +507,7 @@ class Server:
 
     def _shed(self, now_ms: int) -> None:
         """Reject the requests that were not admitted, before doing this turn's work."""
-        refused, self._admission.refused = self._admission.refused, []
+        refused, self._admission.rejected = self._admission.rejected, []
         self._stats["overloaded"] += len(refused)
         text = f"{self._name} is overloaded"
         if self._settings.requests_per_s:

@@ -31,14 +31,14 @@ def pressed(door: Admission, per_ms: int, ms: int, every_ms: int = 5) -> tuple[i
     taken = 0
     for now_ms in range(every_ms, ms + 1, every_ms):
         taken += len(door.admit(gets(per_ms * every_ms), 0, now_ms))
-    return taken, len(door.refused)
+    return taken, len(door.rejected)
 
 
 def test_requests_that_fit_in_one_turn_are_admitted_directly() -> None:
     door, arrived = Admission(), gets(ROOM)
     assert door.admit(arrived, 0, 1) is arrived
     assert not door
-    assert not door.refused
+    assert not door.rejected
 
 
 def test_burst_is_served_in_order_without_rejections() -> None:
@@ -50,7 +50,7 @@ def test_burst_is_served_in_order_without_rejections() -> None:
         now_ms += 4
         taken += door.admit([], 0, now_ms)
     assert numbers(taken) == list(range(300))
-    assert not door.refused
+    assert not door.rejected
 
 
 def test_peer_messages_have_priority_but_leave_clients_a_minimum() -> None:
@@ -59,7 +59,7 @@ def test_peer_messages_have_priority_but_leave_clients_a_minimum() -> None:
         half.admit(gets(2 * ROOM), ROOM // 2, now_ms)
         full.admit(gets(2 * ROOM), 10 * ROOM, now_ms)
     assert len(half.admit([], ROOM // 2, 100)) == ROOM // 2
-    assert len(full.admit([], 10 * ROOM, 100)) == admission.ROOM_MIN
+    assert len(full.admit([], 10 * ROOM, 100)) == admission.SLOTS_MIN
 
 
 def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> None:
@@ -86,8 +86,8 @@ def test_flooding_client_does_not_cause_rejections_for_others() -> None:
     door = Admission()
     for now_ms in range(5, 1_000, 5):
         door.admit(gets(500) + gets(1, client=b"modest"), 0, now_ms)
-    assert len(door.refused) > 10_000
-    assert {client for client, _, _ in door.refused} == {b"c"}
+    assert len(door.rejected) > 10_000
+    assert {client for client, _, _ in door.rejected} == {b"c"}
     assert len(door) < 2 * admission.WAIT_MS * ROOM
 
 
@@ -108,7 +108,7 @@ def test_admin_requests_bypass_the_queue() -> None:
 def test_admin_requests_beyond_their_reserve_are_queued() -> None:
     door = Admission()
     status = [(b"admin", m.Status(i, 1_000, "status"), 0) for i in range(1_000)]
-    assert len(door.admit(status, 0, 1)) == admission.RESERVED + ROOM
+    assert len(door.admit(status, 0, 1)) == admission.BYPASS_MAX + ROOM
 
 
 def test_rate_limit_throughput_holds_under_overload() -> None:
@@ -142,11 +142,11 @@ def test_loop_sleeps_briefly_while_rate_limited() -> None:
     door = Admission(per_s=100)
     door.admit(gets(10), 0, 1)
     assert len(door)
-    assert door.patience_ms() == admission.PAUSE_MS
+    assert door.poll_timeout_ms() == admission.PAUSE_MS
     busy = Admission()
     busy.admit(gets(ROOM + 140), 0, 1)
     assert len(busy)
-    assert busy.patience_ms() == 0
+    assert busy.poll_timeout_ms() == 0
 
 
 def test_requests_queued_during_a_node_pause_are_rejected() -> None:
@@ -155,7 +155,7 @@ def test_requests_queued_during_a_node_pause_are_rejected() -> None:
     door.admit(gets(ROOM + 140), 0, 1)
     waiting = len(door)
     assert door.admit([], 0, 2 + admission.LATE_MS) == []
-    assert len(door.refused) == waiting
+    assert len(door.rejected) == waiting
 
 
 def test_queue_is_bounded_in_bytes() -> None:
@@ -163,7 +163,7 @@ def test_queue_is_bounded_in_bytes() -> None:
     door.measure(32 * 20_000.0, 32)  # they also cost more
     door.admit([put(4 << 20)] * 2 * ROOM, 0, 1)
     assert len(door) <= admission.WAITING_BYTES_MAX // (4 << 20)
-    assert door.refused
+    assert door.rejected
 
 
 def test_turn_capacity_adapts_to_the_measured_message_cost() -> None:

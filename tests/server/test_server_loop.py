@@ -329,7 +329,7 @@ def test_requests_beyond_one_step_are_queued_in_order(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten messages at the assumed cost
-    monkeypatch.setattr(admission, "RESERVED", 0)
+    monkeypatch.setattr(admission, "BYPASS_MAX", 0)
     monkeypatch.setattr(loop, "monotonic_ms", lambda: 1_000_000)  # no request waits too long
     rig.server._admission = admission.Admission()
     client = rig.client()
