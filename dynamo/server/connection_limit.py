@@ -108,12 +108,12 @@ def _listens(found: socket.socket, port: int) -> bool:
 class ConnectionLimit:
     """Blocks and unblocks ports according to descriptor usage. Call `look` at `due_ms`."""
 
-    __slots__ = ("_ports", "_quiet", "_stats", "due_ms")
+    __slots__ = ("_limited_log", "_ports", "_stats", "due_ms")
 
     def __init__(self, stats: Counter[str]) -> None:
         self._ports: list[ListeningPort] = []
         self._stats = stats
-        self._quiet = RateLimitedLog(log.warning)
+        self._limited_log = RateLimitedLog(log.warning)
         self.due_ms = 0
 
     def add(self, what: str, port: int, share: float) -> None:
@@ -136,7 +136,7 @@ class ConnectionLimit:
             full = used >= limit * door.share
             if door.set(full) and full:
                 self._stats["ports_shut"] += 1
-                self._quiet.say(
+                self._limited_log.log(
                     "too many connections: not accepting new ones until file descriptors are free",
                     door.what,
                     now_ms,

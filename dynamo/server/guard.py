@@ -67,7 +67,7 @@ class Guard:
         self._access = Access(cluster)
         self.refusals = Refusals(cluster)  # rejections of this node's key by peers
         self._stats = stats
-        self._quiet = RateLimitedLog(audit.warning)
+        self._limited_log = RateLimitedLog(audit.warning)
         self.zap = context.socket(zmq.REP)
         self.zap.linger = 0
         self.zap.bind(ZAP)
@@ -99,7 +99,7 @@ class Guard:
         if self._lets_in(domain, public):
             return [b"1.0", request, LET_IN, b"", public.encode(), b""]
         self._stats[f"refused_keys_of_{'peers' if domain == PEER else 'clients'}"] += 1
-        self._quiet.say(
+        self._limited_log.log(
             "an unknown key was refused", f"{domain} key", now_ms, address=address, key=public
         )
         return [b"1.0", request, REFUSED, b"this ring does not know your key", b"", b""]
@@ -119,7 +119,7 @@ class Guard:
         self._stats["refused_names"] += 1
         holder = self._access.holder(public)
         name = holder.name if holder else ""
-        self._quiet.say(
+        self._limited_log.log(
             "a frame under another node's name was refused", "name", now_ms, name=sender, by=name
         )
         return False
@@ -139,7 +139,7 @@ class Guard:
                 self._note(name, message)
             return None
         self._stats["refused_requests"] += 1
-        self._quiet.say("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
+        self._limited_log.log("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
         text = "this client's key was revoked" if holder is None else holder.denial(role)
         return m.Failed(message.req, DENIED, text)
 

@@ -23,14 +23,14 @@ class LockedOut:
         self._detector = detector
         self._clients: dict[bytes, None] = {}
 
-    def note(self, client: bytes, sender: str) -> None:
+    def record_client(self, client: bytes, sender: str) -> None:
         """Record whether a connection belongs to a client that routes requests."""
         if self._detector.locked_out and len(sender) == ENGINE_ID_LENGTH:
             self._clients[client] = None
             if len(self._clients) > CLIENTS_MAX:
                 del self._clients[next(iter(self._clients))]
 
-    def hide(self, client: bytes, responses: list[m.Message]) -> list[m.Message]:
+    def rewrite(self, client: bytes, responses: list[m.Message]) -> list[m.Message]:
         """Return the responses to send to a connection."""
         if not self._detector.locked_out or client not in self._clients:
             return responses

@@ -104,7 +104,7 @@ class RateLimitedLog:
         self._every_ms = every_ms
         self._seen: dict[str, tuple[int, int]] = {}  # reason -> (last logged, skipped since)
 
-    def say(self, text: str, reason: str, now_ms: int, **data: object) -> None:
+    def log(self, text: str, reason: str, now_ms: int, **data: object) -> None:
         """Log or count a line. `reason` must come from a fixed set, because each is kept
         forever.
         """

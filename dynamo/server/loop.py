@@ -88,7 +88,7 @@ CLIENTS_BACKLOG_BYTES = 256 << 20
 SOCKETS_MAX = 8_192  # ZeroMQ's own limit is 1,023, and there is one per peer
 SLOW_RETRY_MS = 20  # how often to retry sending to a client that is not reading
 STEP_SLOW_MS = 1_000
-OPEN_DOOR = "--insecure: any host that can reach this node can read and change all data"
+INSECURE_WARNING = "--insecure: any host that can reach this node can read and change all data"
 
 MORE = int(zmq.RCVMORE)
 
@@ -97,7 +97,7 @@ class StartError(Exception):
     """The node cannot start. The message says why and what to do."""
 
 
-class Core(Protocol):
+class LoopNode(Protocol):
     """The interface of a node as the event loop uses it."""
 
     cluster: ClusterState
@@ -133,7 +133,7 @@ class Server:
     def __init__(
         self,
         settings: Settings,
-        node: Core,
+        node: LoopNode,
         watch: Mapping[int, Callable[[], None]] | None = None,
         backup: Callable[[str], Finish] = no_backup,
         timing: Timing | None = None,
@@ -149,13 +149,15 @@ class Server:
         self._lineage = lineage
         self._name = settings.name
         self._tag = settings.cluster.tag
-        self._watch = dict(watch or {})
-        self._saver = Saver(backup)
+        self._fd_callbacks = dict(watch or {})
+        self._backups = Saver(backup)
         self._timing = timing or Timing(settings.config.timeout_ms_max)
         self.hot_keys = HotKeys(random.Random(), monotonic_ms())
         self._stats = node.stats
-        self._quiet = RateLimitedLog(log.warning)
-        self._hourly = RateLimitedLog(log.warning, 3_600_000) if settings.door == "open" else None
+        self._limited_log = RateLimitedLog(log.warning)
+        self._hourly_log = (
+            RateLimitedLog(log.warning, 3_600_000) if settings.door == "open" else None
+        )
         self._ages = DelayEstimator()
         self._client_ages = DelayEstimator()
         self._running = True
@@ -165,8 +167,8 @@ class Server:
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
         self._pull = self._socket(zmq.PULL)
         self._router = self._socket(zmq.ROUTER)
-        self._tune()
-        self._guard = self._keep_doors()
+        self._configure_sockets()
+        self._guard = self._create_guard()
         self._connection_limit = ConnectionLimit(self._stats)
         self._clients = ClientQueues(
             self._router,
@@ -186,7 +188,7 @@ class Server:
         )
         # Peers come before clients, because their messages complete requests in flight.
         zap = [] if self._guard is None else [self._guard.zap]
-        self._poller = Poller([self._pull, self._router, *self._watch, *zap])
+        self._poller = Poller([self._pull, self._router, *self._fd_callbacks, *zap])
 
     # --- sockets ----------------------------------------------------------------------------------
 
@@ -196,14 +198,14 @@ class Server:
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
         # TCP keepalive detects dead hosts, and the core's probes detect unresponsive nodes
-        # (`peers`, PC3). ZeroMQ's heartbeats are not used (see `wires`).
+        # (`peers`, PC3). ZeroMQ's heartbeats are not used (see `client.drivers.sockets`).
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, 2)
         socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, 3)
         return socket
 
-    def _tune(self) -> None:
+    def _configure_sockets(self) -> None:
         config = self._settings.config
         self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self._router.setsockopt(zmq.MAXMSGSIZE, config.value_bytes_max + CLIENT_FRAME_SPARE_BYTES)
@@ -216,7 +218,7 @@ class Server:
         self._pull.setsockopt(zmq.MAXMSGSIZE, PEER_FRAME_BYTES_MAX)
         self._pull.setsockopt(zmq.RCVHWM, 256)
 
-    def _keep_doors(self) -> Guard | None:
+    def _create_guard(self) -> Guard | None:
         """Enable authentication on both ports if the node has a key. Call this before binding."""
         settings = self._settings
         if settings.key is None:
@@ -232,8 +234,8 @@ class Server:
         socket.setsockopt(zmq.SNDHWM, 256)
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         # Reconnect at least once per probe_ms, so that probes find a restarted peer.
-        slowest = min(1_000, max(50, self._settings.config.probe_ms))
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, slowest)
+        reconnect_ms_max = min(1_000, max(50, self._settings.config.probe_ms))
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
         if self._guard is not None:
             self._guard.present(socket, f"tcp://{address}")
         try:
@@ -241,7 +243,7 @@ class Server:
                 socket.connect(f"tcp://{address}")
         except zmq.ZMQError:
             # The cluster state may contain any address. An invalid one is treated as unreachable.
-            self._quiet.say(
+            self._limited_log.log(
                 "cannot connect to a peer: its address is invalid", "address", monotonic_ms()
             )
         return socket
@@ -283,43 +285,43 @@ class Server:
     def turn(self, wait_ms: int | None = None) -> None:
         """Wait for input or the next due time (at most `wait_ms`), then one step, then flush."""
         inbox: list[tuple[Any, Message, int]] = []
-        ready = self._poller.wait(self._patience_ms(wait_ms), self._peers.polled)
+        ready = self._poller.wait(self._poll_timeout_ms(wait_ms), self._peers.polled)
         now_ms = monotonic_ms()
         if now_ms >= self._connection_limit.due_ms:
             self._connection_limit.look(now_ms)
         if self._guard is not None and now_ms >= self._guard.refusals.due_ms:
             self._guard.refusals.look(now_ms)
-        clients: list[tuple[Any, m.Request, int]] = []
+        requests: list[tuple[Any, m.Request, int]] = []
         for source in ready:
             if source is self._pull:
                 self._drain_peers(inbox, now_ms)
             elif source is self._router:
-                self._drain_clients(clients, now_ms)
+                self._drain_clients(requests, now_ms)
             elif type(source) is int:
-                self._watch[source]()
+                self._fd_callbacks[source]()
             elif self._guard is not None and source is self._guard.zap:
                 self._guard.answer(now_ms)
             else:
                 self._peers.retry(source, now_ms)
-        if clients or self._admission:
-            inbox += self._admission.admit(clients, len(inbox), now_ms)
+        if requests or self._admission:
+            inbox += self._admission.admit(requests, len(inbox), now_ms)
             if self._admission.rejected:
-                self._shed(now_ms)
+                self._shed_load(now_ms)
         if self._settings.requests_per_s:
             table = self._node.cluster.table
             if len(table.names) == table.n:
                 self._admission.share_puts(inbox, table.n)
         began_ns = thread_time_ns() if len(inbox) >= MEASURED_MIN else 0
-        ahead = self._node.prepare(now_ms, inbox, time.time_ns() // 1_000_000)
-        if ahead:
-            self._flush(ahead, monotonic_ms())
+        before_commit = self._node.prepare(now_ms, inbox, time.time_ns() // 1_000_000)
+        if before_commit:
+            self._flush(before_commit, monotonic_ms())
         outbox = self._node.commit()
         sent_ms = monotonic_ms()
         self._timing.turns.add(sent_ms - now_ms)
         if sent_ms - now_ms > STEP_SLOW_MS:
-            self._quiet.say("slow event loop iteration", "slow", sent_ms, ms=sent_ms - now_ms)
-        if self._saver.answers:
-            self._replies.append(self._saver.answers.popleft())
+            self._limited_log.log("slow event loop iteration", "slow", sent_ms, ms=sent_ms - now_ms)
+        if self._backups.answers:
+            self._replies.append(self._backups.answers.popleft())
         if self._replies:
             outbox += self._replies
             self._replies = []
@@ -329,18 +331,18 @@ class Server:
             self._admission.measure((thread_time_ns() - began_ns) / 1_000, len(inbox))
         if self._node.events:
             self._log_events()
-        if self._hourly is not None:
-            self._hourly.say(OPEN_DOOR, "open", now_ms)
+        if self._hourly_log is not None:
+            self._hourly_log.log(INSECURE_WARNING, "open", now_ms)
         for level, text, data in self._event_log.news():
             log.log(level, text, extra={"data": data})
 
-    def _patience_ms(self, wait_ms: int | None) -> int:
-        patience = max(0, self._node.next_due_ms() - monotonic_ms())
+    def _poll_timeout_ms(self, wait_ms: int | None) -> int:
+        timeout_ms = max(0, self._node.next_due_ms() - monotonic_ms())
         if self._admission:
-            patience = min(patience, self._admission.poll_timeout_ms())
+            timeout_ms = min(timeout_ms, self._admission.poll_timeout_ms())
         if self._clients.slow or self._peers.resolving:
-            patience = min(patience, SLOW_RETRY_MS)
-        return patience if wait_ms is None else min(patience, wait_ms)
+            timeout_ms = min(timeout_ms, SLOW_RETRY_MS)
+        return timeout_ms if wait_ms is None else min(timeout_ms, wait_ms)
 
     # --- in ---------------------------------------------------------------------------------------
 
@@ -352,9 +354,11 @@ class Server:
                 budget -= len(frame) + FRAME_COST
                 if socket.get(MORE):
                     budget -= self._skip_parts(socket)
-                    self._refuse("peer", "parts", "multipart frames are not supported", now_ms)
+                    self._reject_frame(
+                        "peer", "parts", "multipart frames are not supported", now_ms
+                    )
                 else:
-                    self._take_from_peer(frame, public, inbox, now_ms)
+                    self._on_peer_frame(frame, public, inbox, now_ms)
                 if not self._poller.has_input(socket):
                     return
         except zmq.Again:
@@ -369,9 +373,11 @@ class Server:
                 budget -= len(frame) + FRAME_COST
                 if socket.get(MORE):
                     budget -= self._skip_parts(socket)
-                    self._refuse("client", "parts", "multipart frames are not supported", now_ms)
+                    self._reject_frame(
+                        "client", "parts", "multipart frames are not supported", now_ms
+                    )
                 else:
-                    self._take_from_client(client, frame, public, inbox, now_ms)
+                    self._on_client_frame(client, frame, public, inbox, now_ms)
                 if not self._poller.has_input(socket):
                     return
         except zmq.Again:
@@ -390,17 +396,17 @@ class Server:
             size += len(socket.recv(NOW))
         return size
 
-    def _take_from_peer(
+    def _on_peer_frame(
         self, frame: bytes, public: str, inbox: list[tuple[Any, Message, int]], now_ms: int
     ) -> None:
         try:
             sender, boot, sent_ms, messages = decode_frame(frame, self._tag, FROM_PEER)
         except Malformed as error:
-            self._refuse("peer", error.reason, str(error), now_ms)
+            self._reject_frame("peer", error.reason, str(error), now_ms)
             return
         claims = only_claims(messages)
         if not claims and not self._peers.may_speak(sender):
-            self._refuse(
+            self._reject_frame(
                 "peer", "stranger", f"sender {sender[:64]!r} is not a valid peer name", now_ms
             )
             return
@@ -419,7 +425,7 @@ class Server:
         sent_at_ms = now_ms - self._ages.age_ms(sender, boot, sent_ms, now_ms)
         inbox += [(sender, message, sent_at_ms) for message in messages]
 
-    def _take_from_client(
+    def _on_client_frame(
         self,
         client: bytes,
         frame: bytes,
@@ -430,36 +436,36 @@ class Server:
         try:
             sender, boot, sent_ms, messages = self._decode_client(frame)
         except Malformed as error:
-            self._refuse("client", error.reason, str(error), now_ms)
+            self._reject_frame("client", error.reason, str(error), now_ms)
             if error.reason == "cluster":
                 self._reject_other_ring(client, frame, now_ms)
             return
         sent_at_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
         self._timing.asked(client, messages, sent_at_ms, now_ms)
         if self._guard is not None:
-            messages = self._permitted(self._guard, client, public, messages, now_ms)
+            messages = self._authorize(self._guard, client, public, messages, now_ms)
         self.hot_keys.sample(messages, now_ms)
-        self._locked_out.note(client, sender)
+        self._locked_out.record_client(client, sender)
         for message in messages:
             if type(message) is m.Faults:
                 self._on_faults(client, message)
             elif type(message) is m.Backup:
-                self._saver.save(client, message.req, message.path)
+                self._backups.save(client, message.req, message.path)
             else:
                 inbox.append((client, message, sent_at_ms))
 
-    def _permitted(
+    def _authorize(
         self, guard: Guard, client: bytes, public: str, messages: list[m.Request], now_ms: int
     ) -> list[m.Request]:
         """Return the requests that the client is permitted to make, and reject the others."""
         holder = guard.holder(public)
         permitted = []
         for message in messages:
-            refusal = guard.refusal(holder, message, now_ms)
-            if refusal is None:
+            response = guard.refusal(holder, message, now_ms)
+            if response is None:
                 permitted.append(message)
             else:
-                self._replies.append((client, refusal))
+                self._replies.append((client, response))
         return permitted
 
     def _decode_client(self, frame: bytes) -> Frame:
@@ -482,14 +488,14 @@ class Server:
         text = f"it belongs to another ring, named {name!r}. If the ring was recreated, reconnect"
         replies: list[Message] = [m.OtherRing(0, name, self._tag)]
         replies += [m.Failed(x.req, m.NOT_A_MEMBER, text) for x in requests[:TURN_MESSAGES]]
-        self._poller.used(self._router)
+        self._poller.mark_used(self._router)
         reply = encode_frame(tag, self._name, self._node.boot, now_ms, replies)
         self._clients.send(client, reply, now_ms)
 
-    def _refuse(self, port: str, reason: str, text: str, now_ms: int) -> None:
+    def _reject_frame(self, port: str, reason: str, text: str, now_ms: int) -> None:
         """Count an invalid frame and log it, with a rate limit."""
         self._stats[f"refused_{reason}"] += 1
-        self._quiet.say(f"refused a frame: {text}", f"{port} {reason}", now_ms)
+        self._limited_log.log(f"refused a frame: {text}", f"{port} {reason}", now_ms)
 
     def _on_faults(self, client: bytes, message: m.Faults) -> None:
         """Block all traffic to and from the named peers until the next such request."""
@@ -505,17 +511,17 @@ class Server:
 
     # --- out --------------------------------------------------------------------------------------
 
-    def _shed(self, now_ms: int) -> None:
+    def _shed_load(self, now_ms: int) -> None:
         """Reject the requests that were not admitted, before doing this turn's work."""
-        refused, self._admission.rejected = self._admission.rejected, []
-        self._stats["overloaded"] += len(refused)
+        rejected, self._admission.rejected = self._admission.rejected, []
+        self._stats["overloaded"] += len(rejected)
         text = f"{self._name} is overloaded"
         if self._settings.requests_per_s:
             text += f", or at its rate limit (requests_per_s = {self._settings.requests_per_s})"
         self._flush(
             [
                 (client, m.Failed(message.req, OVERLOADED, text, retry_after_ms=RETRY_AFTER_MS))
-                for client, message, _ in refused
+                for client, message, _ in rejected
             ],
             now_ms,
         )
@@ -534,14 +540,14 @@ class Server:
             else:
                 self._send_peer(receiver, group, now_ms)
         if self._clients.slow:
-            self._poller.used(self._router)
+            self._poller.mark_used(self._router)
             self._clients.retry(now_ms)
         self._peers.tidy(now_ms)
 
     def _send_client(self, client: bytes, messages: list[Message], now_ms: int) -> None:
-        self._poller.used(self._router)
+        self._poller.mark_used(self._router)
         self._timing.answered(client, messages, now_ms)
-        for batch in batches(self._locked_out.hide(client, messages)):
+        for batch in batches(self._locked_out.rewrite(client, messages)):
             if self._clients.slow and self._clients.full(client):
                 self._stats["frames_dropped_full"] += 1
                 continue
@@ -559,7 +565,7 @@ class Server:
             frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, stamped, grouped)
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose other frames with this one.
-                self._quiet.say(
+                self._limited_log.log(
                     "dropped an outgoing frame that exceeds the size limit",
                     "huge",
                     now_ms,
@@ -576,9 +582,11 @@ class Server:
     def _log_events(self) -> None:
         for event in self._node.events:
             level, text, field = SENTENCES.get(event[0], (logging.WARNING, str(event[0]), "about"))
-            about = ", ".join(map(str, event[1:]))
+            details = ", ".join(map(str, event[1:]))
             if event[0] == "malformed":
-                self._quiet.say("refused a message", "malformed", monotonic_ms(), about=about)
+                self._limited_log.log(
+                    "refused a message", "malformed", monotonic_ms(), about=details
+                )
             else:
-                log.log(level, text, extra={"data": {field: about} if field else {}})
+                log.log(level, text, extra={"data": {field: details} if field else {}})
         self._node.events.clear()

@@ -32,7 +32,7 @@ class Poller:
         # Sockets that may have input although their descriptor is not readable.
         self._unchecked: set[Any] = {x for x in self._sources.values() if type(x) is not int}
 
-    def used(self, socket: Any) -> None:
+    def mark_used(self, socket: Any) -> None:
         """Report a send on one of the sockets."""
         self._unchecked.add(socket)
 

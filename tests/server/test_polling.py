@@ -39,7 +39,7 @@ def test_input_is_reported_after_another_operation_consumed_its_edge(link: Link)
     theirs.send(b"x")
     ours.get(zmq.EVENTS)  # always consumes the edge, as a send does now and then
     assert not select.select([ours.fileno()], [], [], 0)[0]
-    poller.used(ours)
+    poller.mark_used(ours)
     assert poller.wait(0, []) == [ours]
 
 
