@@ -9,10 +9,10 @@ client requests run in a turn and which are rejected.
 
 No input may crash the process. Invalid frames are counted by reason and dropped.
 
-A frame that a peer sent before a restart can arrive after newer ones. Such a "ghost" frame is
+A frame that a peer sent before a restart can arrive after newer ones. Such a stale frame is
 recognized by its lower boot counter, and dropped. The check lapses once the higher counter has been
 silent for `suspicion_ms`, because a node with an empty disk counts from 1 again. A counter below
-the one in the cluster state (see `rollback`) is always a ghost. Its queries about the ring are
+the one in the cluster state (see `rollback`) is always stale. Its queries about the ring are
 still served, so that the sender can learn the right counter.
 
 `DelayEstimator` estimates how long a frame was buffered, for example during a SIGSTOP or a long
@@ -325,7 +325,7 @@ class Server:
         if self._replies:
             outbox += self._replies
             self._replies = []
-        self._peers.follow()
+        self._peers.sync_members()
         self._flush(outbox, sent_ms)
         if began_ns:
             self._admission.measure((thread_time_ns() - began_ns) / 1_000, len(inbox))
@@ -405,7 +405,7 @@ class Server:
             self._reject_frame("peer", error.reason, str(error), now_ms)
             return
         claims = only_claims(messages)
-        if not claims and not self._peers.may_speak(sender):
+        if not claims and not self._peers.is_valid_sender(sender):
             self._reject_frame(
                 "peer", "stranger", f"sender {sender[:64]!r} is not a valid peer name", now_ms
             )
@@ -419,7 +419,7 @@ class Server:
             messages = self._lineage.admit(sender, messages, now_ms)
             if not messages:
                 return
-        if not claims and self._peers.is_ghost(sender, boot, now_ms):
+        if not claims and self._peers.is_stale_boot(sender, boot, now_ms):
             self._stats["frames_of_ghosts"] += 1
             messages = [message for message in messages if type(message) in FROM_GHOST]
         sent_at_ms = now_ms - self._ages.age_ms(sender, boot, sent_ms, now_ms)
@@ -542,7 +542,7 @@ class Server:
         if self._clients.slow:
             self._poller.mark_used(self._router)
             self._clients.retry(now_ms)
-        self._peers.tidy(now_ms)
+        self._peers.maintain(now_ms)
 
     def _send_client(self, client: bytes, messages: list[Message], now_ms: int) -> None:
         self._poller.mark_used(self._router)
@@ -575,7 +575,7 @@ class Server:
                 if not queue.told:
                     queue.told = True
                     self._node.on_send_failed(name)
-                self._peers.wait(queue)
+                self._peers.poll_writable(queue)
 
     # --- the log ----------------------------------------------------------------------------------
 

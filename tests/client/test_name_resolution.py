@@ -374,7 +374,7 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
         assert queue is not None
 
         def sent() -> bool:
-            peers.tidy(0)
+            peers.maintain(0)
             queue.backlog.clear()
             return queue.send(b"frame", 0)
 

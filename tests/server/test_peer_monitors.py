@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from unittest.mock import Mock, call
 
-from dynamo.server.peers import VISIT_MS, Peers
+from dynamo.server.peers import IDLE_MS, Peers
 
 
 def test_a_monitor_is_stopped_before_its_socket_is_closed() -> None:
     socket = Mock()
     peers = Peers(Mock(peers=list), lambda address: socket, Counter(), 1_000, lambda name: -1)
     peers.queue("@127.0.0.1:7101", 0)
-    peers.tidy(VISIT_MS)
+    peers.maintain(IDLE_MS)
     assert socket.mock_calls[-2:] == [call.monitor(None, 0), call.close(linger=0)]

@@ -17,7 +17,7 @@ from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.cluster.ring import Member
-from dynamo.server.peers import REOPEN_MS, Peers
+from dynamo.server.peers import RECONNECT_MS, Peers
 
 pytestmark = pytest.mark.net
 
@@ -65,10 +65,10 @@ def test_peer_is_reconnected_after_a_corrupt_handshake() -> None:
     peer = context.socket(zmq.PULL)
     peer.bind(f"tcp://127.0.0.1:{port}")
     try:
-        peers.tidy(0)
+        peers.maintain(0)
         assert not reached(peers, 0, 0.3)
-        peers.tidy(REOPEN_MS)
-        assert reached(peers, REOPEN_MS, 5.0)
+        peers.maintain(RECONNECT_MS)
+        assert reached(peers, RECONNECT_MS, 5.0)
     finally:
         context.destroy(linger=0)
 
@@ -80,18 +80,18 @@ def test_restarted_peer_is_reconnected_immediately() -> None:
         port = first.getsockname()[1]
         peers = open_peers(context, port, 600_000)
         first.accept()[0].close()
-        peers.is_ghost("n2", 4 << IDENT_BITS | 11, 0)
+        peers.is_stale_boot("n2", 4 << IDENT_BITS | 11, 0)
         first.accept()[0].close()  # that boot also caused an immediate reconnect
     peer = context.socket(zmq.PULL)
     peer.bind(f"tcp://127.0.0.1:{port}")
     try:
         assert not reached(peers, 0, 0.2)
         peers._queues["n2"].send(b"meant for the life before", 0)
-        assert not peers.is_ghost("n2", 5 << IDENT_BITS | 77, 0)
+        assert not peers.is_stale_boot("n2", 5 << IDENT_BITS | 77, 0)
         assert not peers._queues["n2"].backlog.frames
         assert reached(peers, 0, 5.0)
         socket_now = peers._queues["n2"].socket
-        assert not peers.is_ghost("n2", 6 << IDENT_BITS | 77, 0)
+        assert not peers.is_stale_boot("n2", 6 << IDENT_BITS | 77, 0)
         assert peers._queues["n2"].socket is socket_now, "the same process: its number has risen"
     finally:
         context.destroy(linger=0)

@@ -240,11 +240,11 @@ def test_connected_but_unresponsive_peer_is_reconnected(
     rig.connected()
     peers, mute_ms = rig.server._peers, loop.monotonic_ms() + 60_000
     first = peers.queue("n2", mute_ms)
-    peers.tidy(mute_ms)
+    peers.maintain(mute_ms)
     rig.node.mute_ms = mute_ms
-    peers.tidy(mute_ms + visiting.REOPEN_MS - 1)
+    peers.maintain(mute_ms + visiting.RECONNECT_MS - 1)
     assert peers.queue("n2", mute_ms) is first
-    peers.tidy(mute_ms + visiting.REOPEN_MS + visiting.LOOK_MS)
+    peers.maintain(mute_ms + visiting.RECONNECT_MS + visiting.CHECK_MS)
     assert peers.queue("n2", mute_ms) is not first
 
 
@@ -556,20 +556,20 @@ def test_removed_node_gets_replies_over_a_temporary_connection(
     rig.server.turn(0)
     assert (peers._queues, peers.polled) == ({}, [])
     assert place.hears("n3", m.Ping(2))
-    assert list(peers._visits) == ["n3"]
-    clock[0] += visiting.VISIT_MS
+    assert list(peers._temporary) == ["n3"]
+    clock[0] += visiting.IDLE_MS
     rig.server.turn(0)
-    assert not peers._visits
+    assert not peers._temporary
 
 
 def test_a_seed_is_reached_by_its_address_until_its_name_is_known(rig: Rig) -> None:
     peers, place = rig.server._peers, Place(rig)
     seed = f"@127.0.0.1:{place.port}"
     assert place.hears(seed, GOSSIP)
-    assert (list(peers._visits), sorted(peers._queues)) == ([seed], ["n2"])
+    assert (list(peers._temporary), sorted(peers._queues)) == ([seed], ["n2"])
     rig.node.cluster.merge("n/n3", record(place.port))
     assert place.hears(seed, GOSSIP)
-    assert (list(peers._visits), sorted(peers._queues)) == ([], ["n2", "n3"])
+    assert (list(peers._temporary), sorted(peers._queues)) == ([], ["n2", "n3"])
 
 
 @pytest.mark.parametrize("host", ["", "not a host", "a:b:c", "*"])
@@ -582,12 +582,12 @@ def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> Non
 
 def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
-    for port in free_ports(3 * visiting.VISITS_MAX):
+    for port in free_ports(3 * visiting.TEMPORARY_QUEUES_MAX):
         rig.node.outbox.append((f"@127.0.0.1:{port}", GOSSIP))
     rig.server.turn(0)
     peers = rig.server._peers
-    assert len(peers._visits) == visiting.VISITS_MAX
-    assert len(peers.polled) <= visiting.VISITS_MAX + 1
+    assert len(peers._temporary) == visiting.TEMPORARY_QUEUES_MAX
+    assert len(peers.polled) <= visiting.TEMPORARY_QUEUES_MAX + 1
     assert rig.answers()
 
 
@@ -627,10 +627,10 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     rig.server.turn(0)
     say(4, 4)
     ghosts(3)
-    for number in range(visiting.STRANGERS_MAX + 50):
+    for number in range(visiting.NON_MEMBERS_MAX + 50):
         say(1, number, f"x{number}")
-    rig.turn_until(lambda: len(rig.node.seen) == visiting.STRANGERS_MAX + 51)
-    assert len(rig.server._peers._strangers) == visiting.STRANGERS_MAX
+    rig.turn_until(lambda: len(rig.node.seen) == visiting.NON_MEMBERS_MAX + 51)
+    assert len(rig.server._peers._non_member_boots) == visiting.NON_MEMBERS_MAX
 
 
 def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: Rig) -> None:
