@@ -70,7 +70,7 @@ from dynamo.server.peers import Peers
 from dynamo.server.polling import IN as IN
 from dynamo.server.polling import Poller
 from dynamo.server.send_queues import NOW, ClientQueues, batches
-from dynamo.server.timing import Timing
+from dynamo.server.timing import RequestStats
 
 log = logging.getLogger("dynamo.server")
 
@@ -136,7 +136,7 @@ class Server:
         node: LoopNode,
         watch: Mapping[int, Callable[[], None]] | None = None,
         backup: Callable[[str], Finish] = no_backup,
-        timing: Timing | None = None,
+        timing: RequestStats | None = None,
         *,
         lineage: Lineage | None = None,
     ) -> None:
@@ -151,7 +151,7 @@ class Server:
         self._tag = settings.cluster.tag
         self._fd_callbacks = dict(watch or {})
         self._backups = Saver(backup)
-        self._timing = timing or Timing(settings.config.timeout_ms_max)
+        self._timing = timing or RequestStats(settings.config.timeout_ms_max)
         self.hot_keys = HotKeys(random.Random(), monotonic_ms())
         self._stats = node.stats
         self._limited_log = RateLimitedLog(log.warning)
@@ -441,7 +441,7 @@ class Server:
                 self._reject_other_ring(client, frame, now_ms)
             return
         sent_at_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
-        self._timing.asked(client, messages, sent_at_ms, now_ms)
+        self._timing.record_requests(client, messages, sent_at_ms, now_ms)
         if self._guard is not None:
             messages = self._authorize(self._guard, client, public, messages, now_ms)
         self.hot_keys.sample(messages, now_ms)
@@ -546,7 +546,7 @@ class Server:
 
     def _send_client(self, client: bytes, messages: list[Message], now_ms: int) -> None:
         self._poller.mark_used(self._router)
-        self._timing.answered(client, messages, now_ms)
+        self._timing.record_responses(client, messages, now_ms)
         for batch in batches(self._locked_out.rewrite(client, messages)):
             if self._clients.slow and self._clients.full(client):
                 self._stats["frames_dropped_full"] += 1
@@ -572,8 +572,8 @@ class Server:
                     peer=name,
                 )
             elif not queue.send(frame, now_ms):
-                if not queue.told:
-                    queue.told = True
+                if not queue.loss_reported:
+                    queue.loss_reported = True
                     self._node.on_send_failed(name)
                 self._peers.poll_writable(queue)
 

@@ -60,7 +60,7 @@ from dynamo.server.loop import Server, StartError, monotonic_ms
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.scrapes import Scrapes
-from dynamo.server.timing import Timing
+from dynamo.server.timing import RequestStats
 from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
 
 log = logging.getLogger("dynamo.server")
@@ -161,7 +161,7 @@ def _run(
     settings = replace(settings, config=node.config)
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
-    timing = Timing(settings.config.timeout_ms_max)
+    timing = RequestStats(settings.config.timeout_ms_max)
     figures = NodeMetrics(settings, node, timing)
     node.inspection.handlers["metrics"] = figures.report
     if scrapes is not None:

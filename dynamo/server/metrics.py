@@ -27,7 +27,7 @@ from dynamo.core.base import reports
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
 from dynamo.server.config import Settings
-from dynamo.server.timing import BOUNDS_MS, Durations, Timing
+from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
 
 Family = tuple[str, str, str, list[list[Any]]]
 
@@ -99,7 +99,7 @@ def build() -> str:
 class NodeMetrics:
     """Collects the metrics of one node."""
 
-    def __init__(self, settings: Settings, node: Node, timing: Timing) -> None:
+    def __init__(self, settings: Settings, node: Node, timing: RequestStats) -> None:
         self._settings = settings
         self._node = node
         self._timing = timing
@@ -334,7 +334,7 @@ def _samples(value: Any) -> list[list[Any]]:
     return value if isinstance(value, list) else [[{}, value]]
 
 
-def _spans(labels: dict[str, str], found: Durations) -> list[Any]:
+def _spans(labels: dict[str, str], found: Histogram) -> list[Any]:
     """Return a histogram sample with cumulative bucket counts."""
     total, buckets = 0, []
     for bound_ms, count in zip((*BOUNDS_MS, None), found.buckets, strict=True):

@@ -149,7 +149,7 @@ class Peers:
         self._queues[name] = queue = self._open(name, address)
         self._queue_addresses[name] = address
         if old is not None:
-            queue.backlog, queue.told = old.backlog, old.told
+            queue.backlog, queue.loss_reported = old.backlog, old.loss_reported
             self._close(old)
             if queue.backlog.frames:
                 self.poll_writable(queue)

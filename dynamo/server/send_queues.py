@@ -26,14 +26,14 @@ from dynamo.core.base.messages import Message
 # Batches are split at this size, so that a large value does not delay a probe for long.
 BATCH_BYTES = 1 << 20
 # Rough size of a message without its payload: header, numbers and key.
-SMALL_BYTES = 100
+OVERHEAD_BYTES = 100
 
 NOW = int(zmq.DONTWAIT)
 MORE_NOW = int(zmq.SNDMORE) | NOW
 GONE = zmq.EHOSTUNREACH
 
 
-def _values(message: m.WithValues) -> int:
+def _values_size(message: m.WithValues) -> int:
     size = 0
     for value in message.values:
         size += len(value[m.VALUE_PAYLOAD])
@@ -41,20 +41,20 @@ def _values(message: m.WithValues) -> int:
 
 
 # The size of a message's payload. `batches` handles replication inline; other kinds have none.
-_BULK: dict[type[Message], Callable[[Any], int]] = {
-    m.PutOk: _values,
-    m.GetOk: _values,
-    m.Conflict: _values,
-    m.RingIs: lambda said: len(said.owners),
-    m.StatusIs: lambda said: len(said.body),
-    m.Fetched: lambda said: len(said.obj),
-    m.Forward: lambda said: memoryview(said.request).nbytes,
-    m.Forwarded: lambda said: memoryview(said.answer).nbytes,
-    m.Keys: lambda said: sum([len(row[0]) + 12 for row in said.rows]),
-    m.Leaves: lambda said: 520 * len(said.groups),
-    m.KeysAre: lambda said: (
-        sum(map(len, said.want))
-        + sum([len(storage_key) + len(obj) for storage_key, obj in said.objs])
+_PAYLOAD_SIZE: dict[type[Message], Callable[[Any], int]] = {
+    m.PutOk: _values_size,
+    m.GetOk: _values_size,
+    m.Conflict: _values_size,
+    m.RingIs: lambda message: len(message.owners),
+    m.StatusIs: lambda message: len(message.body),
+    m.Fetched: lambda message: len(message.obj),
+    m.Forward: lambda message: memoryview(message.request).nbytes,
+    m.Forwarded: lambda message: memoryview(message.answer).nbytes,
+    m.Keys: lambda message: sum([len(row[0]) + 12 for row in message.rows]),
+    m.Leaves: lambda message: 520 * len(message.groups),
+    m.KeysAre: lambda message: (
+        sum(map(len, message.want))
+        + sum([len(storage_key) + len(obj) for storage_key, obj in message.objs])
     ),
 }
 
@@ -65,16 +65,16 @@ def batches(messages: list[Message]) -> Iterator[list[Message]]:
         yield messages
         return
     start = size = 0
-    for at, message in enumerate(messages):
-        more = SMALL_BYTES
+    for index, message in enumerate(messages):
+        message_size = OVERHEAD_BYTES
         if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # 80% of messages
-            more += len(message.obj)
-        elif (bulk := _BULK.get(type(message))) is not None:
-            more += bulk(message)
-        if size + more > BATCH_BYTES and at > start:
-            yield messages[start:at]
-            start, size = at, 0
-        size += more
+            message_size += len(message.obj)
+        elif (payload_size := _PAYLOAD_SIZE.get(type(message))) is not None:
+            message_size += payload_size(message)
+        if size + message_size > BATCH_BYTES and index > start:
+            yield messages[start:index]
+            start, size = index, 0
+        size += message_size
     yield messages[start:] if start else messages
 
 
@@ -116,14 +116,14 @@ class Backlog:
 class PeerQueue:
     """One peer's PUSH socket and backlog."""
 
-    __slots__ = ("backlog", "name", "since_ms", "socket", "told")
+    __slots__ = ("backlog", "loss_reported", "name", "since_ms", "socket")
 
     def __init__(self, name: str, socket: zmq.Socket[bytes], backlog: Backlog) -> None:
         self.name = name
         self.socket = socket
         self.backlog = backlog
         # Whether the core knows of this outage. The loop sets it, and a successful send resets it.
-        self.told = False
+        self.loss_reported = False
         self.since_ms = -1  # roughly when it was opened; -1 until the first check
 
     def send(self, frame: bytes, now_ms: int) -> bool:
@@ -134,7 +134,7 @@ class PeerQueue:
             except zmq.Again:
                 pass  # queued below
             else:
-                self.told = False
+                self.loss_reported = False
                 return True
         self.backlog.add(frame, now_ms)
         return False
@@ -149,7 +149,7 @@ class PeerQueue:
             except zmq.Again:
                 return
             backlog.pop()
-            self.told = False
+            self.loss_reported = False
 
 
 class ClientQueues:
@@ -187,8 +187,8 @@ class ClientQueues:
 
     def send(self, client: bytes, frame: bytes, now_ms: int) -> None:
         if client not in self.slow:
-            taken = self._try(client, frame)
-            if taken is not None:
+            sent = self._try_send(client, frame)
+            if sent is not None:
                 return
             self.slow[client] = Backlog(self._bytes_max, self._hold_ms, self._stats)
         if self.bytes_held + len(frame) > self._total_bytes_max:
@@ -203,17 +203,17 @@ class ClientQueues:
         for client, backlog in list(self.slow.items()):
             backlog.expire(now_ms)
             while backlog.frames:
-                taken = self._try(client, backlog.frames[0][1])
-                if taken is None:
+                sent = self._try_send(client, backlog.frames[0][1])
+                if sent is None:
                     break
-                if not taken:
+                if not sent:
                     backlog.clear()
                     break
                 backlog.pop()
             if not backlog.frames:
                 del self.slow[client]
 
-    def _try(self, client: bytes, frame: bytes) -> bool | None:
+    def _try_send(self, client: bytes, frame: bytes) -> bool | None:
         """Return True if the frame was sent, False if the client is gone, or None to retry."""
         try:
             self._router.send(client, MORE_NOW)

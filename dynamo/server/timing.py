@@ -40,15 +40,15 @@ _FAILURES = {
 }
 OTHER = "other"  # a failure code that this version does not know
 OUTCOMES = tuple(dict.fromkeys((*_OUTCOMES.values(), *_FAILURES.values(), OTHER)))
-OF_PUTS = ("conflict", "too_many_siblings", "disk_full")
-UNTIMED = 15  # a mask: requests whose number has none of these bits are timed
+PUT_ONLY_OUTCOMES = ("conflict", "too_many_siblings", "disk_full")
+SAMPLE_MASK = 15  # a mask: requests whose number has none of these bits are timed
 # Upper bounds of the buckets, in ms.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 # Maximum requests per tracking window. Two windows are kept.
-ASKED_MAX = 100_000
+TRACKED_MAX = 100_000
 
 
-class Durations:
+class Histogram:
     """A histogram of durations."""
 
     __slots__ = ("buckets", "total_ms")
@@ -65,7 +65,7 @@ class Durations:
         self.total_ms += ms
 
 
-class _Asked:
+class _RequestWindow:
     """The unanswered requests of one time window."""
 
     __slots__ = ("count", "kinds", "since_ms", "times")
@@ -79,37 +79,48 @@ class _Asked:
         self.times: dict[tuple[bytes, int], tuple[Kind, int]] = {}
 
 
-class Timing:
+class RequestStats:
     """Request statistics, updated by the loop and read by `metrics`."""
 
-    __slots__ = ("_asked", "_before", "_counts", "_gets", "_hold_ms", "_puts", "requests", "turns")
+    __slots__ = (
+        "_counts",
+        "_current",
+        "_gets",
+        "_hold_ms",
+        "_previous",
+        "_puts",
+        "requests",
+        "turns",
+    )
 
     def __init__(self, timeout_ms_max: int) -> None:
         """`timeout_ms_max` is the longest time a request can stay in flight."""
         self._hold_ms = timeout_ms_max
-        self._asked = self._before = _Asked(0)
+        self._current = self._previous = _RequestWindow(0)
         self._gets = self._puts = 0  # successful responses
         self._counts: Counter[tuple[Kind, str]] = Counter()
-        self.turns = Durations()
-        self.requests = {kind: Durations() for kind in KINDS}
+        self.turns = Histogram()
+        self.requests = {kind: Histogram() for kind in KINDS}
 
-    def asked(self, client: bytes, messages: list[Any], sent_at_ms: int, now_ms: int) -> None:
+    def record_requests(
+        self, client: bytes, messages: list[Any], sent_at_ms: int, now_ms: int
+    ) -> None:
         """Record requests that a client sent at `sent_at_ms`."""
-        asked = self._asked
-        if now_ms - asked.since_ms > self._hold_ms or asked.count > ASKED_MAX:
-            self._before, self._asked = asked, _Asked(now_ms)
-            asked = self._asked
-        asked.count += len(messages)
+        window = self._current
+        if now_ms - window.since_ms > self._hold_ms or window.count > TRACKED_MAX:
+            self._previous, self._current = window, _RequestWindow(now_ms)
+            window = self._current
+        window.count += len(messages)
         kinds = None
         for message in messages:
             if type(message) is not m.Get:
                 if kinds is None:
-                    kinds = asked.kinds.setdefault(client, {})
+                    kinds = window.kinds.setdefault(client, {})
                 kinds[message.req] = type(message)
-            if not message.req & UNTIMED:
-                asked.times[client, message.req] = (type(message), sent_at_ms)
+            if not message.req & SAMPLE_MASK:
+                window.times[client, message.req] = (type(message), sent_at_ms)
 
-    def answered(self, client: bytes, messages: list[Any], now_ms: int) -> None:
+    def record_responses(self, client: bytes, messages: list[Any], now_ms: int) -> None:
         """Record responses that are about to be sent."""
         kinds = None
         for message in messages:
@@ -118,46 +129,46 @@ class Timing:
             elif type(message) is m.PutOk:
                 self._puts += 1
                 if kinds is None:
-                    kinds = self._asked.kinds.get(client, {})
+                    kinds = self._current.kinds.get(client, {})
                 kinds.pop(message.req, None)
             else:
                 self._count(client, message)
-            if not message.req & UNTIMED:
-                self._time((client, message.req), now_ms)
+            if not message.req & SAMPLE_MASK:
+                self._record_latency((client, message.req), now_ms)
 
-    def _count(self, client: bytes, answer: m.Answer) -> None:
+    def _count(self, client: bytes, response: m.Answer) -> None:
         """Count a response other than GET_OK or PUT_OK."""
         kind: Kind = m.Get
-        for asked in (self._before, self._asked):
-            kind = asked.kinds.get(client, {}).pop(answer.req, kind)
-        if kind in KINDS and isinstance(answer, m.Failed):
-            self._counts[kind, _FAILURES.get(answer.code, OTHER)] += 1
-        elif type(answer) in _OUTCOMES:
-            self._counts[kind, _OUTCOMES[type(answer)]] += 1
+        for window in (self._previous, self._current):
+            kind = window.kinds.get(client, {}).pop(response.req, kind)
+        if kind in KINDS and isinstance(response, m.Failed):
+            self._counts[kind, _FAILURES.get(response.code, OTHER)] += 1
+        elif type(response) in _OUTCOMES:
+            self._counts[kind, _OUTCOMES[type(response)]] += 1
 
-    def _time(self, request: tuple[bytes, int], now_ms: int) -> None:
-        found = self._asked.times.pop(request, None) or self._before.times.pop(request, None)
-        if found is not None:
-            kind, sent_at_ms = found
+    def _record_latency(self, request: tuple[bytes, int], now_ms: int) -> None:
+        entry = self._current.times.pop(request, None) or self._previous.times.pop(request, None)
+        if entry is not None:
+            kind, sent_at_ms = entry
             if kind in KINDS:
                 self.requests[kind].add(now_ms - sent_at_ms)
 
     @property
-    def remembered(self) -> int:
+    def tracked(self) -> int:
         """The number of tracked requests, which excludes gets."""
-        both = {id(asked): asked for asked in (self._before, self._asked)}
-        return sum(len(kinds) for asked in both.values() for kinds in asked.kinds.values())
+        both = {id(window): window for window in (self._previous, self._current)}
+        return sum(len(kinds) for window in both.values() for kinds in window.kinds.values())
 
-    def durations(self) -> dict[str, Durations]:
+    def durations(self) -> dict[str, Histogram]:
         """Latency histograms by request kind, sampled from every 16th request."""
-        return {KINDS[kind]: found for kind, found in self.requests.items()}
+        return {KINDS[kind]: histogram for kind, histogram in self.requests.items()}
 
     def outcomes(self) -> dict[tuple[str, str], int]:
         """Response counts since startup, for every possible (kind, outcome)."""
         self._counts[m.Get, OK], self._counts[m.Put, OK] = self._gets, self._puts
         return {
-            (word, outcome): self._counts[kind, outcome]
-            for kind, word in KINDS.items()
+            (label, outcome): self._counts[kind, outcome]
+            for kind, label in KINDS.items()
             for outcome in OUTCOMES
-            if kind == m.Put or outcome not in OF_PUTS
+            if kind == m.Put or outcome not in PUT_ONLY_OUTCOMES
         }

@@ -20,7 +20,7 @@ from dynamo.embedded.processes import free_ports
 from dynamo.server import main
 from dynamo.server.exposition import text
 from dynamo.server.metrics import NAMED_MAX, NodeMetrics
-from dynamo.server.timing import OUTCOMES, Timing
+from dynamo.server.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
 from tests.support.pages import DOCS, ROOT, blocks
 from tests.support.stub_node import write_settings
@@ -42,7 +42,7 @@ def figures(tmp_path: Path) -> NodeMetrics:
         random.Random(1),
     )  # fmt: skip
     settings.data_dir.mkdir()
-    return NodeMetrics(settings, made, Timing(10_000))
+    return NodeMetrics(settings, made, RequestStats(10_000))
 
 
 def exported(figures: NodeMetrics) -> dict[str, str]:

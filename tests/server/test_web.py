@@ -32,7 +32,7 @@ from dynamo.server import web
 from dynamo.server.config import ConfigError, load
 from dynamo.server.loop import Server, StartError
 from dynamo.server.scrapes import Scrapes
-from dynamo.server.timing import ASKED_MAX, UNTIMED, Timing
+from dynamo.server.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from tests.support.stub_node import StubNode, write_settings
 
 parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")
@@ -356,10 +356,12 @@ def failed(req: int, code: int) -> m.Message:
 
 
 def test_outcomes_are_counted_by_request_kind() -> None:
-    timing = Timing(10_000)
-    timing.asked(b"c", [put(16), get(2), get(3), put(4), m.Status(5, 9, "status")], 100, 103)
-    timing.asked(b"d", [put(2)], 100, 103)
-    timing.answered(
+    timing = RequestStats(10_000)
+    timing.record_requests(
+        b"c", [put(16), get(2), get(3), put(4), m.Status(5, 9, "status")], 100, 103
+    )
+    timing.record_requests(b"d", [put(2)], 100, 103)
+    timing.record_responses(
         b"c",
         [
             failed(16, m.UNAVAILABLE), failed(2, m.TIMED_OUT), m.GetOk(3, b"", [], []),
@@ -374,22 +376,26 @@ def test_outcomes_are_counted_by_request_kind() -> None:
         ("get", "ok"): 1,
     }
     assert timing.durations()["put"].total_ms == 10
-    timing.asked(b"d", [put(3)], 11_000, 11_000)  # the first one is now in the previous window
-    timing.answered(b"d", [failed(2, m.TIMED_OUT), m.PutOk(3, b"", [], [], [], b"")], 11_001)
+    timing.record_requests(
+        b"d", [put(3)], 11_000, 11_000
+    )  # the first one is now in the previous window
+    timing.record_responses(
+        b"d", [failed(2, m.TIMED_OUT), m.PutOk(3, b"", [], [], [], b"")], 11_001
+    )
     assert timing.outcomes()["put", "timed_out"] == timing.outcomes()["put", "ok"] == 1
-    assert timing.remembered == 0
+    assert timing.tracked == 0
 
 
 def test_one_request_in_16_is_timed_and_memory_is_bounded() -> None:
-    timing = Timing(10_000)
+    timing = RequestStats(10_000)
     gets = [get(req) for req in range(160)]
-    timing.asked(b"c", gets, 0, 0)
-    timing.answered(b"c", [m.GetOk(req, b"", [], []) for req in range(160)], 30)
-    assert sum(timing.durations()["get"].buckets) == 160 // (UNTIMED + 1)
+    timing.record_requests(b"c", gets, 0, 0)
+    timing.record_responses(b"c", [m.GetOk(req, b"", [], []) for req in range(160)], 30)
+    assert sum(timing.durations()["get"].buckets) == 160 // (SAMPLE_MASK + 1)
     assert timing.outcomes()["get", "ok"] == 160
-    for first in range(0, 5 * ASKED_MAX, 1_000):  # never answered
-        timing.asked(b"c", [put(req) for req in range(first, first + 1_000)], 0, 0)
-    assert timing.remembered <= 2 * (ASKED_MAX + 1_000)
-    timing.asked(b"c", [put(16)], 0, 0)
-    timing.answered(b"c", [m.PutOk(16, b"", [], [], [], b"")], 7)
+    for first in range(0, 5 * TRACKED_MAX, 1_000):  # never answered
+        timing.record_requests(b"c", [put(req) for req in range(first, first + 1_000)], 0, 0)
+    assert timing.tracked <= 2 * (TRACKED_MAX + 1_000)
+    timing.record_requests(b"c", [put(16)], 0, 0)
+    timing.record_responses(b"c", [m.PutOk(16, b"", [], [], [], b"")], 7)
     assert timing.durations()["put"].total_ms == 7
