@@ -32,13 +32,13 @@ log = logging.getLogger("dynamo.server")
 
 CLIENTS_SHARE, PEERS_SHARE = 1 / 2, 3 / 4
 # A few hundred connections can arrive in this time.
-LOOK_MS = 20
+CHECK_MS = 20
 # The check interval while a port is blocked. Counting many descriptors is slow.
-AGAIN_MS = 500
+BLOCKED_CHECK_MS = 500
 ATTACH_FILTER, DETACH_FILTER = 26, 27  # Linux SOL_SOCKET options that Python does not define
 
 
-class _Step(ctypes.Structure):
+class _Instruction(ctypes.Structure):
     """One instruction of a filter (linux/filter.h)."""
 
     _fields_ = (
@@ -50,35 +50,35 @@ class _Step(ctypes.Structure):
 
 
 class _Filter(ctypes.Structure):
-    _fields_ = (("length", ctypes.c_ushort), ("steps", ctypes.POINTER(_Step)))
+    _fields_ = (("length", ctypes.c_ushort), ("steps", ctypes.POINTER(_Instruction)))
 
 
-_NOTHING = _Step(6, 0, 0, 0)  # BPF_RET | BPF_K: drop every packet
+_DROP_ALL = _Instruction(6, 0, 0, 0)  # BPF_RET | BPF_K: drop every packet
 
 
 class ListeningPort:
     """One listening port."""
 
-    __slots__ = ("_listener", "share", "shut", "what")
+    __slots__ = ("_listener", "blocked", "name", "share")
 
-    def __init__(self, what: str, listener: socket.socket, share: float) -> None:
+    def __init__(self, name: str, listener: socket.socket, share: float) -> None:
         """`share` is the fraction of descriptors in use at which the port is blocked."""
-        self.what = what
+        self.name = name
         self.share = share
-        self.shut = False
+        self.blocked = False
         self._listener = listener
 
-    def set(self, shut: bool) -> bool:
+    def set_blocked(self, blocked: bool) -> bool:
         """Block or allow new connections. Returns whether the state changed."""
-        if self.shut == shut:
+        if self.blocked == blocked:
             return False
-        nothing = bytes(_Filter(1, ctypes.pointer(_NOTHING)))
+        program = bytes(_Filter(1, ctypes.pointer(_DROP_ALL)))
         with suppress(OSError):
             self._listener.setsockopt(
-                socket.SOL_SOCKET, ATTACH_FILTER if shut else DETACH_FILTER, nothing
+                socket.SOL_SOCKET, ATTACH_FILTER if blocked else DETACH_FILTER, program
             )
-            self.shut = shut
-        return self.shut == shut
+            self.blocked = blocked
+        return self.blocked == blocked
 
     def close(self) -> None:
         self._listener.close()
@@ -91,22 +91,22 @@ def listener_of(port: int) -> socket.socket | None:
             number = int(name)
             with suppress(OSError):
                 if stat.S_ISSOCK(os.fstat(number).st_mode):
-                    with socket.socket(fileno=os.dup(number)) as found:
-                        if _listens(found, port):
-                            return found.dup()
+                    with socket.socket(fileno=os.dup(number)) as candidate:
+                        if _listens(candidate, port):
+                            return candidate.dup()
     return None
 
 
-def _listens(found: socket.socket, port: int) -> bool:
+def _listens(candidate: socket.socket, port: int) -> bool:
     return (
-        found.family in (socket.AF_INET, socket.AF_INET6)
-        and bool(found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
-        and found.getsockname()[1] == port
+        candidate.family in (socket.AF_INET, socket.AF_INET6)
+        and bool(candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+        and candidate.getsockname()[1] == port
     )
 
 
 class ConnectionLimit:
-    """Blocks and unblocks ports according to descriptor usage. Call `look` at `due_ms`."""
+    """Blocks and unblocks ports according to descriptor usage. Call `check` at `due_ms`."""
 
     __slots__ = ("_limited_log", "_ports", "_stats", "due_ms")
 
@@ -116,15 +116,15 @@ class ConnectionLimit:
         self._limited_log = RateLimitedLog(log.warning)
         self.due_ms = 0
 
-    def add(self, what: str, port: int, share: float) -> None:
+    def add(self, name: str, port: int, share: float) -> None:
         """Manage a port on which this process is already listening."""
         if (listener := listener_of(port)) is not None:
-            self._ports.append(ListeningPort(what, listener, share))
+            self._ports.append(ListeningPort(name, listener, share))
 
-    def look(self, now_ms: int) -> None:
+    def check(self, now_ms: int) -> None:
         """Count the descriptors in use, and block or unblock each port."""
-        shut = any(door.shut for door in self._ports)
-        self.due_ms = now_ms + (AGAIN_MS if shut else LOOK_MS)
+        shut = any(port.blocked for port in self._ports)
+        self.due_ms = now_ms + (BLOCKED_CHECK_MS if shut else CHECK_MS)
         limit = descriptor_limit()
         if not shut and _lowest_free(limit) < limit * CLIENTS_SHARE:
             return
@@ -132,21 +132,21 @@ class ConnectionLimit:
             used = open_descriptors()
         except OSError:  # counting needs a free descriptor
             used = limit
-        for door in self._ports:
-            full = used >= limit * door.share
-            if door.set(full) and full:
+        for port in self._ports:
+            full = used >= limit * port.share
+            if port.set_blocked(full) and full:
                 self._stats["ports_shut"] += 1
                 self._limited_log.log(
                     "too many connections: not accepting new ones until file descriptors are free",
-                    door.what,
+                    port.name,
                     now_ms,
                     open=used,
                     limit=limit,
                 )
 
     def close(self) -> None:
-        for door in self._ports:
-            door.close()
+        for port in self._ports:
+            port.close()
 
 
 def _lowest_free(limit: int) -> int:

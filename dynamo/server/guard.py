@@ -30,7 +30,7 @@ from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, key_report
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.net.key_files import KeyPair
-from dynamo.server.handshake_monitor import PEER_RETRY_MS, Refusals
+from dynamo.server.handshake_monitor import PEER_RETRY_MS, HandshakeMonitor
 from dynamo.server.keyring import CLIENT, PEER, port_pair
 from dynamo.server.logs import AUDIT, RateLimitedLog
 
@@ -65,7 +65,7 @@ class Guard:
         self._own = own
         self._ports = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
         self._access = Access(cluster)
-        self.refusals = Refusals(cluster)  # rejections of this node's key by peers
+        self.handshake_monitor = HandshakeMonitor(cluster)  # rejections of this node's key by peers
         self._stats = stats
         self._limited_log = RateLimitedLog(audit.warning)
         self.zap = context.socket(zmq.REP)
@@ -79,7 +79,7 @@ class Guard:
         """Set this node's credentials on a socket before it connects to a peer port."""
         self._own.show(socket, self._ports[PEER].public)
         socket.setsockopt(zmq.HANDSHAKE_IVL, PEER_RETRY_MS)
-        self.refusals.watch(socket, endpoint)
+        self.handshake_monitor.watch(socket, endpoint)
 
     # --- connection authentication ----------------------------------------------------------------
 

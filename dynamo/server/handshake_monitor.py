@@ -31,13 +31,13 @@ import zmq
 
 from dynamo.core.cluster.cluster_state import ClusterState
 
-BAR = "key"
+BLOCK_REASON = "key"
 # A rejected node reconnects after this long.
 PEER_RETRY_MS = 2_000
-LOOK_MS = 250
+CHECK_MS = 250
 # Times since startup: the limit for connecting, the limit for a handshake result, and when this
 # check starts to block an already closed node, which must be before `rollback` lets it serve.
-REACH_MS, ANSWER_MS, HOLD_MS = 1_000, 3_000, 250
+CONNECT_MS, HANDSHAKE_MS, HOLD_MS = 1_000, 3_000, 250
 # Maximum monitored connections. More would add no information, and each needs two sockets.
 WATCHED_MAX = 64
 
@@ -51,10 +51,10 @@ WATCHED = CONNECTED | RETRIED | DISCONNECTED | ACCEPTED | REFUSED
 _numbers = count()  # ZeroMQ releases an inproc name only some time after its socket closes
 
 
-class _Knock:
+class _Handshake:
     """A connection to another node, and the result of its handshake."""
 
-    __slots__ = ("_endpoint", "_news", "_retry_ms", "accepted", "refused", "socket", "state")
+    __slots__ = ("_endpoint", "_events", "_retry_ms", "accepted", "refused", "socket", "state")
 
     def __init__(self, socket: zmq.Socket[bytes], endpoint: str, refused: bool) -> None:
         """`refused` says whether the last handshake with this address was rejected."""
@@ -64,17 +64,17 @@ class _Knock:
         self.refused = refused
         self._endpoint = endpoint
         self._retry_ms = -1
-        place = f"inproc://refusals-{next(_numbers)}"
-        socket.monitor(place, WATCHED)
-        self._news = socket.context.socket(zmq.PAIR)
-        self._news.linger = 0
-        self._news.rcvhwm = 0  # a full queue would block ZeroMQ's own threads
-        self._news.connect(place)
+        monitor_endpoint = f"inproc://refusals-{next(_numbers)}"
+        socket.monitor(monitor_endpoint, WATCHED)
+        self._events = socket.context.socket(zmq.PAIR)
+        self._events.linger = 0
+        self._events.rcvhwm = 0  # a full queue would block ZeroMQ's own threads
+        self._events.connect(monitor_endpoint)
 
-    def look(self, now_ms: int) -> None:
+    def check(self, now_ms: int) -> None:
         """Process monitor events, and reconnect if a retry is due."""
-        while int(self._news.getsockopt(EVENTS)) & IN:
-            event, endpoint = self._news.recv_multipart()
+        while int(self._events.getsockopt(EVENTS)) & IN:
+            event, endpoint = self._events.recv_multipart()
             self.state = struct.unpack_from("=H", event)[0]
             # The resolved address, because ZeroMQ would block on a host name.
             self._endpoint = endpoint.decode() or self._endpoint
@@ -89,62 +89,64 @@ class _Knock:
             self._retry_ms = -1
             self.socket.connect(self._endpoint)  # ZeroMQ does not reconnect after a rejection
 
-    def may_answer(self, age_ms: int) -> bool:
+    def is_pending(self, age_ms: int) -> bool:
         """Whether a handshake result can still be expected this long after startup."""
         if self.state == CONNECTED:
-            return age_ms < ANSWER_MS
-        return not self.state and age_ms < REACH_MS
+            return age_ms < HANDSHAKE_MS
+        return not self.state and age_ms < CONNECT_MS
 
     def close(self) -> None:
         if not self.socket.closed:
             self.socket.monitor(None, 0)
-        self._news.close()
+        self._events.close()
 
 
-class Refusals:
-    """Monitors handshakes and blocks clients if peers reject the node. Call `look` at `due_ms`."""
+class HandshakeMonitor:
+    """Monitors handshakes and blocks clients if peers reject the node. Call `check` at `due_ms`."""
 
-    __slots__ = ("_began_ms", "_cluster", "_knocks", "due_ms")
+    __slots__ = ("_began_ms", "_cluster", "_handshakes", "due_ms")
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
-        self._knocks: dict[str, _Knock] = {}  # by address
+        self._handshakes: dict[str, _Handshake] = {}  # by address
         self._began_ms = -1
         self.due_ms = 0
 
     def watch(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
         """Monitor a socket that is about to connect to another node."""
-        before = self._knocks.pop(endpoint, None)
-        if before is not None:
-            before.close()
-        if len(self._knocks) < WATCHED_MAX:
-            refused = before is not None and before.refused
-            self._knocks[endpoint] = _Knock(socket, endpoint, refused)
+        previous = self._handshakes.pop(endpoint, None)
+        if previous is not None:
+            previous.close()
+        if len(self._handshakes) < WATCHED_MAX:
+            refused = previous is not None and previous.refused
+            self._handshakes[endpoint] = _Handshake(socket, endpoint, refused)
 
-    def look(self, now_ms: int) -> None:
+    def check(self, now_ms: int) -> None:
         """Decide from the handshake results whether the node may serve clients."""
         if self._began_ms < 0:
             self._began_ms = now_ms
-        for endpoint, knock in list(self._knocks.items()):
-            if knock.socket.closed:
-                self._knocks.pop(endpoint).close()
+        for endpoint, handshake in list(self._handshakes.items()):
+            if handshake.socket.closed:
+                self._handshakes.pop(endpoint).close()
             else:
-                knock.look(now_ms)
+                handshake.check(now_ms)
         age_ms = now_ms - self._began_ms
-        self.due_ms = now_ms + (LOOK_MS if age_ms >= ANSWER_MS else 0)
-        text = self._why_closed(age_ms)
-        if text != self._cluster.block_reasons.get(BAR, ""):
-            self._cluster.block_requests(BAR, text)
+        self.due_ms = now_ms + (CHECK_MS if age_ms >= HANDSHAKE_MS else 0)
+        text = self._block_reason(age_ms)
+        if text != self._cluster.block_reasons.get(BLOCK_REASON, ""):
+            self._cluster.block_requests(BLOCK_REASON, text)
 
-    def _why_closed(self, age_ms: int) -> str:
+    def _block_reason(self, age_ms: int) -> str:
         name = self._cluster.name
         key = self._cluster.keys.get(name)
         if key is not None and not key.publics:
             return f"the key of {name} was revoked: use another node"
-        thrown_out = self._thrown_out()
-        heard = [knock for place, knock in self._knocks.items() if place not in thrown_out]
-        refused = sum(knock.refused for knock in heard)
-        accepted = sum(knock.accepted for knock in heard)
+        revoked = self._revoked_endpoints()
+        counted = [
+            handshake for endpoint, handshake in self._handshakes.items() if endpoint not in revoked
+        ]
+        refused = sum(handshake.refused for handshake in counted)
+        accepted = sum(handshake.accepted for handshake in counted)
         if refused > accepted:
             return (
                 f"the other nodes refuse the key of {name}, which was revoked or has not been "
@@ -155,14 +157,14 @@ class Refusals:
         if (
             age_ms < HOLD_MS
             and self._cluster.closed is not None
-            and BAR not in self._cluster.block_reasons
+            and BLOCK_REASON not in self._cluster.block_reasons
         ):
             return ""  # the node is already closed to clients
-        if any(knock.may_answer(age_ms) for knock in heard):
+        if any(handshake.is_pending(age_ms) for handshake in counted):
             return f"{name} has just started, and has not authenticated with another node yet"
         return ""
 
-    def _thrown_out(self) -> set[str]:
+    def _revoked_endpoints(self) -> set[str]:
         """Return the addresses of nodes with revoked keys, whose responses are ignored."""
         return {
             f"tcp://{record.host}:{record.peer_port}"

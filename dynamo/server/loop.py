@@ -288,9 +288,9 @@ class Server:
         ready = self._poller.wait(self._poll_timeout_ms(wait_ms), self._peers.polled)
         now_ms = monotonic_ms()
         if now_ms >= self._connection_limit.due_ms:
-            self._connection_limit.look(now_ms)
-        if self._guard is not None and now_ms >= self._guard.refusals.due_ms:
-            self._guard.refusals.look(now_ms)
+            self._connection_limit.check(now_ms)
+        if self._guard is not None and now_ms >= self._guard.handshake_monitor.due_ms:
+            self._guard.handshake_monitor.check(now_ms)
         requests: list[tuple[Any, m.Request, int]] = []
         for source in ready:
             if source is self._pull:

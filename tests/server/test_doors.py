@@ -39,12 +39,12 @@ def test_shut_port_keeps_connections_and_accepts_none_until_reopened() -> None:
         door = ListeningPort("client", listener, 0.5)
         with socket.create_connection(("127.0.0.1", port)) as early:
             inside, _ = server.accept()
-            door.set(True)
+            door.set_blocked(True)
             assert not gets_in(port)
             early.sendall(b"still here")
             assert inside.recv(100) == b"still here"
             inside.close()
-        door.set(False)
+        door.set_blocked(False)
         assert gets_in(port, 10)
         door.close()
 
@@ -62,7 +62,7 @@ def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch)
         open_to = []
         for used, (client, peer) in zip((49, 50, 75, 74, 10), expected, strict=True):
             monkeypatch.setattr(connection_limit, "open_descriptors", lambda used=used: used)
-            found.look(0)
+            found.check(0)
             patience_s = {True: 10, False: 0.05}
             open_to.append((gets_in(clients, patience_s[client]), gets_in(peers, patience_s[peer])))
         found.close()

@@ -23,12 +23,12 @@ from dynamo.core.cluster.items import NODE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
 from dynamo.server.handshake_monitor import (
-    ANSWER_MS,
-    LOOK_MS,
+    CHECK_MS,
+    CONNECT_MS,
+    HANDSHAKE_MS,
     PEER_RETRY_MS,
-    REACH_MS,
     WATCHED_MAX,
-    Refusals,
+    HandshakeMonitor,
 )
 from dynamo.server.keyring import PEER, new_pair
 from tests.support.cluster_state import cluster_state
@@ -72,7 +72,7 @@ class Rig:
         keys = {"n1": AccessKeyRecord(1, (self.key.public,), ((NODE, "", ""),))}
         self.cluster = cluster_state(Config(partitions=8), members[0], members, keys=keys)
         self.cluster.confirm()
-        self.refusals = Refusals(self.cluster)
+        self.handshake_monitor = HandshakeMonitor(self.cluster)
         self.others = [Other() for _ in range(3)]
         self.now_ms = 1_000
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -82,7 +82,7 @@ class Rig:
         self.sockets.append(socket := self.context.socket(zmq.PUSH))
         socket.linger = 0
         self.key.show(socket, PORT_KEY.public)
-        self.refusals.watch(socket, place)
+        self.handshake_monitor.watch(socket, place)
         socket.connect(place)
         return socket
 
@@ -101,7 +101,7 @@ class Rig:
         for other in self.others:
             other.answer()
         self.now_ms += pass_ms
-        self.refusals.look(self.now_ms)
+        self.handshake_monitor.check(self.now_ms)
         time.sleep(0.005)
 
     def says(self, *answers: bytes | None) -> None:
@@ -193,13 +193,13 @@ def test_starting_node_waits_a_bounded_time_for_authentication(rig: Rig) -> None
     for _ in range(40):
         rig.turn()
         assert "has not authenticated" in rig.why_closed
-    began_ms, rig.now_ms = rig.now_ms, rig.now_ms + ANSWER_MS - 1
-    rig.refusals.look(rig.now_ms)
+    began_ms, rig.now_ms = rig.now_ms, rig.now_ms + HANDSHAKE_MS - 1
+    rig.handshake_monitor.check(rig.now_ms)
     assert "has not authenticated" in rig.why_closed
-    rig.refusals.look(began_ms + ANSWER_MS)
+    rig.handshake_monitor.check(began_ms + HANDSHAKE_MS)
     assert rig.cluster.closed is None
-    assert rig.refusals.due_ms == began_ms + ANSWER_MS + LOOK_MS
-    assert ANSWER_MS > REACH_MS
+    assert rig.handshake_monitor.due_ms == began_ms + HANDSHAKE_MS + CHECK_MS
+    assert HANDSHAKE_MS > CONNECT_MS
 
 
 def test_node_stops_serving_when_it_learns_of_its_own_revocation(rig: Rig) -> None:
@@ -217,7 +217,7 @@ def test_accepted_node_stops_serving_if_rejected_on_reconnect(
     rig.says(LET_IN, LET_IN, LET_IN)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
-    rig.until(lambda: rig.cluster.closed is None, pass_ms=ANSWER_MS)
+    rig.until(lambda: rig.cluster.closed is None, pass_ms=HANDSHAKE_MS)
     rig.says(REFUSED, REFUSED, REFUSED)
     rig.reach_all()
     rig.until(lambda: "refuse the key of n1" in rig.why_closed)
@@ -232,21 +232,21 @@ def test_rejection_persists_across_reconnects_until_the_peer_is_dropped(rig: Rig
     second = rig.reach(rig.others[0].place)
     first.close()
     for _ in range(10):
-        rig.refusals.look(rig.now_ms)
+        rig.handshake_monitor.check(rig.now_ms)
         assert "refuse the key" in rig.why_closed
     second.close()  # a peer without a connection no longer counts
-    rig.until(lambda: rig.cluster.closed is None, pass_ms=REACH_MS)
+    rig.until(lambda: rig.cluster.closed is None, pass_ms=CONNECT_MS)
 
 
 def test_number_of_monitored_connections_is_bounded(rig: Rig) -> None:
     sockets = [rig.context.socket(zmq.PUSH) for _ in range(2 * WATCHED_MAX)]
     for number, socket in enumerate(sockets):  # they need not connect
-        rig.refusals.watch(socket, f"place {number}")
-    assert len(rig.refusals._knocks) == WATCHED_MAX
+        rig.handshake_monitor.watch(socket, f"place {number}")
+    assert len(rig.handshake_monitor._handshakes) == WATCHED_MAX
     for socket in sockets:
         socket.close()
-    rig.refusals.look(rig.now_ms)
-    assert not rig.refusals._knocks
+    rig.handshake_monitor.check(rig.now_ms)
+    assert not rig.handshake_monitor._handshakes
 
 
 # --- Processes ------------------------------------------------------------------------------------
