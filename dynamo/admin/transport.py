@@ -239,7 +239,7 @@ class AdminTransport:
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
         socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
         if self._key is not None:
-            self._key.show(socket)
+            self._key.set_on_socket(socket)
         socket.connect(f"tcp://{place}")
         return socket
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import Config
 from dynamo.embedded.pidfile import namespace
-from dynamo.server.config import unknown
+from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES
 
 # The settings in which `local` differs from a node's defaults. Options override them.
@@ -65,7 +65,7 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
         )
     for name in options:
         if name not in CORE_DEFAULTS and name not in IN_NODE:
-            raise ConfigurationError(unknown("option", name, [*CORE_DEFAULTS, *IN_NODE]))
+            raise ConfigurationError(unknown_name_error("option", name, [*CORE_DEFAULTS, *IN_NODE]))
     try:
         config = Config(**{k: v for k, v in with_defaults(options).items() if k in CORE_DEFAULTS})
     except ValueError as error:

@@ -74,8 +74,8 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
             "under WSL, use a directory in your Linux home"
         )
     try:
-        found = json.loads(decode_text(data))
-        chosen = {name: found[name] for name in names}
+        fields = json.loads(decode_text(data))
+        chosen = {name: fields[name] for name in names}
     except json.JSONDecodeError as error:
         if not all(f'"{name}"' in error.doc for name in names):
             return None
@@ -95,7 +95,7 @@ class KeyPair:
     public: str
     secret: str = field(repr=False)
 
-    def show(self, socket: Any, server: str) -> None:
+    def set_on_socket(self, socket: Any, server: str) -> None:
         """Set this key and the expected `server` key on a ZeroMQ socket before it connects."""
         socket.curve_serverkey = server.encode()
         socket.curve_publickey = self.public.encode()
@@ -110,13 +110,13 @@ class ClientKey:
     pair: KeyPair
     server: str
 
-    def show(self, socket: Any) -> None:
-        self.pair.show(socket, self.server)
+    def set_on_socket(self, socket: Any) -> None:
+        self.pair.set_on_socket(socket, self.server)
 
 
 def read_client_key(path: Path) -> ClientKey:
     """Read a client key file written by `dynamo keys new`. Raises SecretFileError."""
-    found = read_secret(path, ("name", "public", "secret", "server"))
-    if found is None or any(len(found[part]) != 40 for part in ("public", "secret", "server")):
+    fields = read_secret(path, ("name", "public", "secret", "server"))
+    if fields is None or any(len(fields[part]) != 40 for part in ("public", "secret", "server")):
         raise SecretFileError(f"{path} is not a client key file: create one with `dynamo keys new`")
-    return ClientKey(found["name"], KeyPair(found["public"], found["secret"]), found["server"])
+    return ClientKey(fields["name"], KeyPair(fields["public"], fields["secret"]), fields["server"])

@@ -51,9 +51,9 @@ from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.server.initial_keys import (
     ALL_NODES,
     check_loopback,
-    first_keys,
+    initial_ring_keys,
     is_loopback,
-    own_key,
+    read_node_key,
     shared_keys,
 )
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
@@ -136,11 +136,11 @@ class MemberSection(msgspec.Struct, forbid_unknown_fields=True):
     weight: int = 1
 
 
-_KNOBS = {item.name: item.default for item in fields(Config)}
+_TUNING_DEFAULTS = {item.name: item.default for item in fields(Config)}
 _IN_CLUSTER = ("n", "r", "w", "partitions")
 TuningSection = msgspec.defstruct(
     "TuningSection",
-    [(name, int, default) for name, default in _KNOBS.items() if name not in _IN_CLUSTER],
+    [(name, int, default) for name, default in _TUNING_DEFAULTS.items() if name not in _IN_CLUSTER],
     forbid_unknown_fields=True,
 )
 _SECTIONS: dict[str, Any] = {
@@ -187,7 +187,7 @@ class Settings:
         return Address(self.listen or advertised.host, advertised.port)
 
     @property
-    def door(self) -> str:
+    def auth_mode(self) -> str:
         """The access mode: "keys" (authenticated), "loopback" (any local process) or "open"."""
         if self.key is not None:
             return "keys"
@@ -208,23 +208,23 @@ def load(
     secret is left empty, so the result can be inspected but not run. `insecure` allows non-loopback
     addresses without authentication. `open_metrics` allows that for the HTTP port only.
     """
-    made, listed = _sections(read_file(path, environ), environ)
-    node, cluster = made["node"], made["cluster"]
+    parsed, listed = _sections(read_file(path, environ), environ)
+    node, cluster = parsed["node"], parsed["cluster"]
     cluster.seeds = list(join) or cluster.seeds
     ring = _members(listed, cluster.seeds)
     client, peer = _own_addresses(node, ring)
     me = _check_node(node, client, peer, ring)
-    config = _core_config(cluster, made["tuning"], len(ring))
+    config = _core_config(cluster, parsed["tuning"], len(ring))
     founders = _founders(cluster, node.name)
     seeds = _seeds(cluster.seeds, ring, me, bool(founders))
     _check_hosts(me.host, [seed.rpartition(":")[0] for seed in seeds])
     base = path.resolve().parent
     try:
-        key = own_key(node.name, base / node.key_file) if node.key_file else None
+        key = read_node_key(node.name, base / node.key_file) if node.key_file else None
         if key is None and not insecure:
             _check_unauthenticated(node, cluster, me, ring)
         publics = {member.name: member.key for member in listed}
-        ring_keys = first_keys(publics, cluster.admin_key, node.name, key)
+        ring_keys = initial_ring_keys(publics, cluster.admin_key, node.name, key)
         if key is not None and not ring:
             ring_keys = shared_keys(base / node.key_file)
     except ValueError as error:
@@ -299,8 +299,8 @@ def _sections(
     members = raw.get("members", [])
     _check_keys(raw, sections, members)
     _override(sections, environ)
-    made = {name: _convert(name, sections[name], kind) for name, kind in _SECTIONS.items()}
-    return made, [
+    parsed = {name: _convert(name, sections[name], kind) for name, kind in _SECTIONS.items()}
+    return parsed, [
         _convert(f"members[{at}]", entry, MemberSection) for at, entry in enumerate(members, 1)
     ]
 
@@ -316,7 +316,7 @@ def _parse(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not TOML: {error}") from None
 
 
-def unknown(what: str, name: str, known: Iterable[str]) -> str:
+def unknown_name_error(what: str, name: str, known: Iterable[str]) -> str:
     """The error message for an unknown name, suggesting the closest known one."""
     known = list(known)
     close = get_close_matches(name, known, 1)
@@ -327,7 +327,7 @@ def unknown(what: str, name: str, known: Iterable[str]) -> str:
 def _check_keys(raw: dict[str, Any], sections: dict[str, Any], members: Any) -> None:
     for name in raw:
         if name not in _SECTIONS and name != "members":
-            raise ConfigError(unknown("section", name, [*_SECTIONS, "members"]))
+            raise ConfigError(unknown_name_error("section", name, [*_SECTIONS, "members"]))
     for name, values in sections.items():
         if not isinstance(values, dict):
             raise ConfigError(f"[{name}] must be a section, not {values!r}")
@@ -341,7 +341,7 @@ def _check_keys(raw: dict[str, Any], sections: dict[str, Any], members: Any) -> 
 def _check_section(title: str, values: dict[str, Any], kind: Any) -> None:
     for key in values:
         if key not in kind.__struct_fields__:
-            raise ConfigError(unknown(f"key in {title}", key, kind.__struct_fields__))
+            raise ConfigError(unknown_name_error(f"key in {title}", key, kind.__struct_fields__))
 
 
 def _override(sections: dict[str, Any], environ: Mapping[str, str]) -> None:
@@ -352,7 +352,7 @@ def _override(sections: dict[str, Any], environ: Mapping[str, str]) -> None:
                 key = variable[len(prefix) :].lower()
                 if key not in kind.__struct_fields__:
                     names = [prefix + known.upper() for known in kind.__struct_fields__]
-                    raise ConfigError(unknown("environment variable", variable, names))
+                    raise ConfigError(unknown_name_error("environment variable", variable, names))
                 sections[section][key] = _from_text(variable, text, kind, key)
 
 
@@ -372,7 +372,7 @@ def _from_text(variable: str, text: str, kind: Any, key: str) -> Any:
     return text
 
 
-_WORDS = {
+_TYPE_DESCRIPTIONS = {
     "str": "text in quotes",
     "int": "a whole number",
     "bool": "true or false",
@@ -384,19 +384,19 @@ def _convert(section: str, values: dict[str, Any], kind: Any) -> Any:
     try:
         return msgspec.convert(values, kind, strict=True)
     except msgspec.ValidationError as error:
-        raise ConfigError(_sentence(section, values, str(error))) from None
+        raise ConfigError(_validation_message(section, values, str(error))) from None
 
 
-def _sentence(section: str, values: dict[str, Any], found: str) -> str:
+def _validation_message(section: str, values: dict[str, Any], error: str) -> str:
     """Rephrase msgspec's "Expected `int`, got `str` - at `$.n`" in terms of the file."""
-    missing = re.search(r"missing required field `(\w+)`", found)
+    missing = re.search(r"missing required field `(\w+)`", error)
     if missing:
         return f"{section} lacks {missing[1]!r}"
-    where = re.search(r"`\$\.(\w+)", found)
-    wanted = re.match(r"Expected `(\w+)`", found)
+    where = re.search(r"`\$\.(\w+)", error)
+    wanted = re.match(r"Expected `(\w+)`", error)
     if not where or not wanted:
-        return f"{section}: {found}"
-    allowed = _WORDS.get(wanted[1], wanted[1])
+        return f"{section}: {error}"
+    allowed = _TYPE_DESCRIPTIONS.get(wanted[1], wanted[1])
     return f"{section}.{where[1]} must be {allowed}, not {values.get(where[1])!r}"
 
 
@@ -571,7 +571,7 @@ def _own_addresses(node: NodeSection, members: list[Member]) -> tuple[Address, A
     mine = next((member for member in members if member.name == node.name), None)
     if mine is None:
         names = [member.name for member in members]
-        raise ConfigError(unknown("member in node.name", node.name, names))
+        raise ConfigError(unknown_name_error("member in node.name", node.name, names))
     for key, here, port in (("client", client, mine.client_port), ("peer", peer, mine.peer_port)):
         if here != (mine.host, port):
             raise ConfigError(
@@ -602,23 +602,23 @@ def _metrics_address(node: NodeSection, taken: Sequence[Address], opened: bool) 
 
 def _seeds(given: list[str], members: list[Member], me: Member, bootstraps: bool) -> list[str]:
     """Return the peer addresses to contact: the given seeds, or the other initial members."""
-    found = [parse_address("a seed", x if ":" in x else f"{x}:{PEER_PORT}") for x in given]
-    found += [Address(m.host, m.peer_port) for m in members if m.name != me.name]
-    if len(found) > MEMBERS_MAX:
-        raise ConfigError(f"{len(found)} seeds; at most {MEMBERS_MAX} are supported")
+    seeds = [parse_address("a seed", x if ":" in x else f"{x}:{PEER_PORT}") for x in given]
+    seeds += [Address(m.host, m.peer_port) for m in members if m.name != me.name]
+    if len(seeds) > MEMBERS_MAX:
+        raise ConfigError(f"{len(seeds)} seeds; at most {MEMBERS_MAX} are supported")
     mine = Address(me.host, me.peer_port)
-    if given and found == [mine] and not bootstraps:
+    if given and seeds == [mine] and not bootstraps:
         raise ConfigError(
             f"the only seed is this node itself, {mine}: use the peer address of another node"
         )
-    return [str(seed) for seed in dict.fromkeys(found) if seed != mine]
+    return [str(seed) for seed in dict.fromkeys(seeds) if seed != mine]
 
 
 def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
-    knobs = {name: getattr(cluster, name) for name in _IN_CLUSTER}
-    knobs |= {name: getattr(tuning, name) for name in tuning.__struct_fields__}
+    values = {name: getattr(cluster, name) for name in _IN_CLUSTER}
+    values |= {name: getattr(tuning, name) for name in tuning.__struct_fields__}
     try:
-        config = Config(**knobs)
+        config = Config(**values)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if config.n > 255:

@@ -37,12 +37,12 @@ from dynamo.server.logs import AUDIT, RateLimitedLog
 audit = logging.getLogger(AUDIT)
 
 ZAP = "inproc://zeromq.zap.01"
-LET_IN, REFUSED = b"200", b"400"
+ACCEPTED, REFUSED = b"200", b"400"
 NOW = int(zmq.DONTWAIT)
 IN = int(zmq.POLLIN)
 
 
-def serve(socket: zmq.Socket[bytes], pair: KeyPair, domain: str) -> None:
+def require_authentication(socket: zmq.Socket[bytes], pair: KeyPair, domain: str) -> None:
     """Require authentication on a socket. Call this before binding it."""
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret.encode())
@@ -62,8 +62,8 @@ class Guard:
         stats: Counter[str],
     ) -> None:
         """Create the guard before binding any port."""
-        self._own = own
-        self._ports = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
+        self._key_pair = own
+        self._port_keys = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
         self._access = Access(cluster)
         self.handshake_monitor = HandshakeMonitor(cluster)  # rejections of this node's key by peers
         self._stats = stats
@@ -72,39 +72,39 @@ class Guard:
         self.zap.linger = 0
         self.zap.bind(ZAP)
 
-    def serve(self, socket: zmq.Socket[bytes], domain: str) -> None:
-        serve(socket, self._ports[domain], domain)
+    def protect(self, socket: zmq.Socket[bytes], domain: str) -> None:
+        require_authentication(socket, self._port_keys[domain], domain)
 
-    def present(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
+    def set_credentials(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
         """Set this node's credentials on a socket before it connects to a peer port."""
-        self._own.show(socket, self._ports[PEER].public)
+        self._key_pair.set_on_socket(socket, self._port_keys[PEER].public)
         socket.setsockopt(zmq.HANDSHAKE_IVL, PEER_RETRY_MS)
         self.handshake_monitor.watch(socket, endpoint)
 
     # --- connection authentication ----------------------------------------------------------------
 
-    def answer(self, now_ms: int) -> None:
+    def handle_zap(self, now_ms: int) -> None:
         """Respond to all pending ZAP requests."""
         while int(self.zap.getsockopt(zmq.EVENTS)) & IN:
-            question = self.zap.recv_multipart(NOW)
-            self.zap.send_multipart(self._judged(question, now_ms), NOW)
+            fields = self.zap.recv_multipart(NOW)
+            self.zap.send_multipart(self._zap_reply(fields, now_ms), NOW)
 
-    def _judged(self, question: list[bytes], now_ms: int) -> list[bytes]:
+    def _zap_reply(self, fields: list[bytes], now_ms: int) -> list[bytes]:
         # The fields of RFC 27, padded so that a short request can be rejected.
-        version, request, realm, host, _, mechanism, key, *_ = [*question, *[b""] * 7]
-        if len(question) != 7 or version != b"1.0" or mechanism != b"CURVE":
+        version, request, realm, host, _, mechanism, key, *_ = [*fields, *[b""] * 7]
+        if len(fields) != 7 or version != b"1.0" or mechanism != b"CURVE":
             return [b"1.0", request, REFUSED, b"authentication is required", b"", b""]
         domain, address = realm.decode("utf-8", "replace"), host.decode("latin-1")
         public = z85.encode(key).decode()
-        if self._lets_in(domain, public):
-            return [b"1.0", request, LET_IN, b"", public.encode(), b""]
+        if self._is_allowed(domain, public):
+            return [b"1.0", request, ACCEPTED, b"", public.encode(), b""]
         self._stats[f"refused_keys_of_{'peers' if domain == PEER else 'clients'}"] += 1
         self._limited_log.log(
             "an unknown key was refused", f"{domain} key", now_ms, address=address, key=public
         )
         return [b"1.0", request, REFUSED, b"this ring does not know your key", b"", b""]
 
-    def _lets_in(self, domain: str, public: str) -> bool:
+    def _is_allowed(self, domain: str, public: str) -> bool:
         if domain == PEER:
             return self._access.is_node(public)
         holder = self._access.holder(public)
@@ -128,7 +128,7 @@ class Guard:
         """The holder of a client's access key, or None if the key has been revoked."""
         return self._access.holder(public)
 
-    def refusal(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Answer | None:
+    def intercept(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Answer | None:
         """The response to an unauthorized request or a RIGHTS query, or None for the node's."""
         if holder is not None and type(message) is m.Status and message.what == reports.RIGHTS:
             return m.StatusIs(message.req, msgspec.json.encode(key_report(holder.name, holder.key)))
@@ -136,7 +136,7 @@ class Guard:
         name = holder.name if holder is not None else "a revoked key"
         if not role:
             if isinstance(message, (m.Change, m.Faults)):
-                self._note(name, message)
+                self._audit(name, message)
             return None
         self._stats["refused_requests"] += 1
         self._limited_log.log("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
@@ -144,18 +144,18 @@ class Guard:
         return m.Failed(message.req, DENIED, text)
 
     @staticmethod
-    def _note(name: str, message: m.Change | m.Faults) -> None:
+    def _audit(name: str, message: m.Change | m.Faults) -> None:
         """Audit a ring change and its requester. Bodies hold names and public keys, not secrets."""
         if isinstance(message, m.Change):
             verb, body = message.verb[:40], message.body[:300].decode("utf-8", "replace")
         else:
             verb, body = "faults", str(message.blocked)[:300]
-        about = {"by": name, "verb": verb, "body": body}
-        if about["verb"] != "plan":
-            audit.info("a ring change was requested", extra={"data": about})
+        data = {"by": name, "verb": verb, "body": body}
+        if data["verb"] != "plan":
+            audit.info("a ring change was requested", extra={"data": data})
 
 
-def sent_by(frame: zmq.Frame) -> str:
+def sender_key(frame: zmq.Frame) -> str:
     """The public key of a frame's sender."""
     try:
         return str(frame.get("User-Id"))

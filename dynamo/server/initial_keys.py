@@ -15,9 +15,9 @@ from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import KeyPair, read_secret
 from dynamo.server.keyring import check_library, read_key
 
-FIRST_ADMIN = "admin"  # the name of a ring's initial admin key
+INITIAL_ADMIN = "admin"  # the name of a ring's initial admin key
 ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes
-_EVERYTHING = tuple((role, "", "") for role in (ADMIN, WRITE, DELETE))
+_ALL_ROLES = tuple((role, "", "") for role in (ADMIN, WRITE, DELETE))
 
 
 def is_loopback(host: str) -> bool:
@@ -28,7 +28,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def own_key(me: str, path: Path) -> KeyPair:
+def read_node_key(me: str, path: Path) -> KeyPair:
     """Read a node's key file and check that it belongs to that node."""
     check_library()
     name, key = read_key(path)
@@ -42,14 +42,14 @@ def own_key(me: str, path: Path) -> KeyPair:
 
 def shared_keys(path: Path) -> dict[str, AccessKeyRecord]:
     """The initial access keys in a file from `dynamo keys init`; none for any other key file."""
-    found = read_secret(path, ("public", "admin"))
-    if found is None:
+    fields = read_secret(path, ("public", "admin"))
+    if fields is None:
         return {}
-    if len(found["admin"]) != PUBLIC_CHARS:
+    if len(fields["admin"]) != PUBLIC_CHARS:
         raise ValueError(f"{path} is corrupt: copy it from another node")
     return {
-        ALL_NODES: AccessKeyRecord(1, (found["public"],), (ANY_NODE,)),
-        FIRST_ADMIN: AccessKeyRecord(1, (found["admin"],), _EVERYTHING),
+        ALL_NODES: AccessKeyRecord(1, (fields["public"],), (ANY_NODE,)),
+        INITIAL_ADMIN: AccessKeyRecord(1, (fields["admin"],), _ALL_ROLES),
     }
 
 
@@ -68,7 +68,7 @@ def check_loopback(me: Member, founders: list[Member]) -> None:
     )
 
 
-def first_keys(
+def initial_ring_keys(
     nodes: Mapping[str, str], admin: str, me: str, own: KeyPair | None
 ) -> dict[str, AccessKeyRecord]:
     """The initial access keys of a ring: one per node, and an admin key that can add others.
@@ -84,13 +84,13 @@ def first_keys(
     for what, public in given.items():
         if len(public) != PUBLIC_CHARS:
             raise ValueError(f"{what} must be a public key, {PUBLIC_CHARS} characters long")
-    if len(dict.fromkeys(given.values())) < len(given) or FIRST_ADMIN in nodes:
+    if len(dict.fromkeys(given.values())) < len(given) or INITIAL_ADMIN in nodes:
         raise ValueError(
-            f"each member needs a key of its own, and no member may be named {FIRST_ADMIN}"
+            f"each member needs a key of its own, and no member may be named {INITIAL_ADMIN}"
         )
     if own.public != nodes[me]:
         raise ValueError(f"the key in node.key_file does not match the key of {me} in [[members]]")
     keys = {
         name: AccessKeyRecord(1, (public,), ((NODE, "", ""),)) for name, public in nodes.items()
     }
-    return keys | {FIRST_ADMIN: AccessKeyRecord(1, (admin,), _EVERYTHING)}
+    return keys | {INITIAL_ADMIN: AccessKeyRecord(1, (admin,), _ALL_ROLES)}

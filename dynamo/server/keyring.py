@@ -76,12 +76,12 @@ def _fields(name: str, pair: KeyPair, server: str) -> dict[str, str]:
 
 def read_key(path: Path) -> tuple[str, KeyPair]:
     """Read the name and key from a node's key file. Raises SecretFileError."""
-    found = read_secret(path, ("name", "public", "secret"))
-    if found is None or not _is_pair(found["public"], found["secret"]):
+    fields = read_secret(path, ("name", "public", "secret"))
+    if fields is None or not _is_pair(fields["public"], fields["secret"]):
         raise SecretFileError(
             f"{path} is not a key file: create one with `dynamo config init` or `dynamo keys`"
         )
-    return found["name"], KeyPair(found["public"], found["secret"])
+    return fields["name"], KeyPair(fields["public"], fields["secret"])
 
 
 def _is_pair(public: str, secret: str) -> bool:
@@ -130,9 +130,11 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
 
     `private=False` skips the permission check, for backup media that do not preserve modes.
     """
-    found = RingSecret(**(read_secret(path, ("id", "secret"), private) or {"id": "", "secret": ""}))
+    secret = RingSecret(
+        **(read_secret(path, ("id", "secret"), private) or {"id": "", "secret": ""})
+    )
     try:
-        sizes = [len(bytes.fromhex(part)) for part in found]
+        sizes = [len(bytes.fromhex(part)) for part in secret]
     except ValueError:
         sizes = []
     if sizes != [ID_BYTES, SECRET_BYTES]:
@@ -140,7 +142,7 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
             f"{path} is not a secret file: copy it from another member. For a new ring only, you "
             "can delete it to have a new one created"
         )
-    return found
+    return secret
 
 
 def read_ring_secret(path: Path) -> tuple[str, bytes]:

@@ -60,7 +60,7 @@ from dynamo.server.admission import MEASURED_MIN, Admission
 from dynamo.server.backup import Finish, Saver, no_backup
 from dynamo.server.config import Settings
 from dynamo.server.connection_limit import CLIENTS_SHARE, PEERS_SHARE, ConnectionLimit
-from dynamo.server.guard import Guard, sent_by
+from dynamo.server.guard import Guard, sender_key
 from dynamo.server.hot_keys import HotKeys
 from dynamo.server.keyring import CLIENT, PEER
 from dynamo.server.locked_out import LockedOut
@@ -156,7 +156,7 @@ class Server:
         self._stats = node.stats
         self._limited_log = RateLimitedLog(log.warning)
         self._hourly_log = (
-            RateLimitedLog(log.warning, 3_600_000) if settings.door == "open" else None
+            RateLimitedLog(log.warning, 3_600_000) if settings.auth_mode == "open" else None
         )
         self._ages = DelayEstimator()
         self._client_ages = DelayEstimator()
@@ -225,8 +225,8 @@ class Server:
             return None
         secret, cluster = settings.cluster.secret, self._node.cluster
         guard = Guard(self._context, settings.key, secret, cluster, self._stats)
-        guard.serve(self._pull, PEER)
-        guard.serve(self._router, CLIENT)
+        guard.protect(self._pull, PEER)
+        guard.protect(self._router, CLIENT)
         return guard
 
     def _connect(self, address: Address) -> zmq.Socket[bytes]:
@@ -237,7 +237,7 @@ class Server:
         reconnect_ms_max = min(1_000, max(50, self._settings.config.probe_ms))
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
         if self._guard is not None:
-            self._guard.present(socket, f"tcp://{address}")
+            self._guard.set_credentials(socket, f"tcp://{address}")
         try:
             if not is_name(str(address)):  # `Peers` connects once a host name is resolved
                 socket.connect(f"tcp://{address}")
@@ -300,7 +300,7 @@ class Server:
             elif type(source) is int:
                 self._fd_callbacks[source]()
             elif self._guard is not None and source is self._guard.zap:
-                self._guard.answer(now_ms)
+                self._guard.handle_zap(now_ms)
             else:
                 self._peers.retry(source, now_ms)
         if requests or self._admission:
@@ -388,7 +388,7 @@ class Server:
         if self._guard is None:
             return socket.recv(NOW), ""
         frame = socket.recv(NOW, copy=False)
-        return frame.bytes, sent_by(frame)
+        return frame.bytes, sender_key(frame)
 
     def _skip_parts(self, socket: zmq.Socket[bytes]) -> int:
         size = 0
@@ -461,7 +461,7 @@ class Server:
         holder = guard.holder(public)
         permitted = []
         for message in messages:
-            response = guard.refusal(holder, message, now_ms)
+            response = guard.intercept(holder, message, now_ms)
             if response is None:
                 permitted.append(message)
             else:

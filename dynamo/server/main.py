@@ -266,7 +266,7 @@ def _make_node(settings: Settings, store: Store) -> Node:
         "sole_founder": initial == [settings.name],
         "ignored_settings": fixed_settings.ignored(settings.config, config),
     }
-    node.inspection.auth_mode = settings.door
+    node.inspection.auth_mode = settings.auth_mode
     return node
 
 

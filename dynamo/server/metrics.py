@@ -137,7 +137,7 @@ class NodeMetrics:
         settings = self._settings
         about = {"node": settings.name, "cluster": settings.cluster.name}
         about |= {"version": VERSION, "durability": settings.durability}
-        about |= {"door": settings.door}
+        about |= {"door": settings.auth_mode}
         yield _gauge("node_info", "Node identity and settings as labels; always 1", [[about, 1]])
         yield _gauge(
             "ready",

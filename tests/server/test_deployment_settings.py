@@ -43,7 +43,11 @@ def members(zones: str) -> list[Member]:
 
 def test_a_node_needs_no_file(environ: dict[str, str]) -> None:
     settings = load(DEFAULT_FILE, environ)
-    assert (settings.name, settings.seeds, settings.door) == ("dynamo-4", ["dynamo:7101"], "keys")
+    assert (settings.name, settings.seeds, settings.auth_mode) == (
+        "dynamo-4",
+        ["dynamo:7101"],
+        "keys",
+    )
     assert settings.founders == ("dynamo-0", "dynamo-1", "dynamo-2")
     with pytest.raises(ConfigError, match="no configuration file"):
         load(Path("misspelled.toml"), environ)

@@ -33,7 +33,7 @@ from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair, read_client_key
 from dynamo.server import loop
 from dynamo.server.config import load
-from dynamo.server.guard import serve
+from dynamo.server.guard import require_authentication
 from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from dynamo.server.loop import Server, monotonic_ms
 from tests.support.ports import port_ranges
@@ -71,7 +71,7 @@ class Door:
             caller.linger = 0
             caller.setsockopt(zmq.IMMEDIATE, 1)
             if key is not None:
-                key.show(caller, self.server.public)
+                key.set_on_socket(caller, self.server.public)
             caller.connect(f"tcp://127.0.0.1:{self.port}")
             until = time.monotonic() + seconds
             while time.monotonic() < until:
@@ -104,14 +104,14 @@ def test_curve_without_a_zap_domain_accepts_any_key(door: Door) -> None:
 
 
 def test_connections_are_rejected_without_a_zap_handler(door: Door) -> None:
-    serve(door.socket, door.server, PEER)
+    require_authentication(door.socket, door.server, PEER)
     door.open()
     assert not door.lets_in(door.known)
 
 
 def test_connections_are_rejected_after_the_zap_handler_stops(door: Door) -> None:
     door.handle()
-    serve(door.socket, door.server, PEER)
+    require_authentication(door.socket, door.server, PEER)
     door.open()
     assert door.lets_in(door.known, PATIENCE_S)
     door.handler.close(linger=0)
@@ -121,7 +121,7 @@ def test_connections_are_rejected_after_the_zap_handler_stops(door: Door) -> Non
 
 def test_zap_handler_accepts_only_the_known_key(door: Door) -> None:
     door.handle()
-    serve(door.socket, door.server, PEER)
+    require_authentication(door.socket, door.server, PEER)
     door.open()
     assert door.lets_in(door.known, PATIENCE_S)
     assert not door.lets_in(new_pair()), "a wrong key"
@@ -162,13 +162,13 @@ class Rig:
 
     def client(self, key: ClientKey) -> zmq.Socket[bytes]:
         found = self.socket(zmq.DEALER)
-        key.show(found)
+        key.set_on_socket(found)
         found.connect(f"tcp://{self.settings.client}")
         return found
 
     def peer(self, key: KeyPair) -> zmq.Socket[bytes]:
         found = self.socket(zmq.PUSH)
-        key.show(found, port_pair(self.settings.cluster.secret, PEER).public)
+        key.set_on_socket(found, port_pair(self.settings.cluster.secret, PEER).public)
         found.connect(f"tcp://{self.settings.peer}")
         return found
 

@@ -21,7 +21,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER
 from dynamo.core.cluster.items import NODE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
-from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
+from dynamo.server.guard import ACCEPTED, REFUSED, ZAP, require_authentication
 from dynamo.server.handshake_monitor import (
     CHECK_MS,
     CONNECT_MS,
@@ -50,7 +50,7 @@ class Other:
         self._zap = self._context.socket(zmq.REP)
         self._zap.bind(ZAP)
         self._port = self._context.socket(zmq.PULL)
-        serve(self._port, PORT_KEY, PEER)
+        require_authentication(self._port, PORT_KEY, PEER)
         self.place = f"tcp://127.0.0.1:{self._port.bind_to_random_port('tcp://127.0.0.1')}"
 
     def answer(self) -> None:
@@ -81,7 +81,7 @@ class Rig:
     def reach(self, place: str) -> zmq.Socket[bytes]:
         self.sockets.append(socket := self.context.socket(zmq.PUSH))
         socket.linger = 0
-        self.key.show(socket, PORT_KEY.public)
+        self.key.set_on_socket(socket, PORT_KEY.public)
         self.handshake_monitor.watch(socket, place)
         socket.connect(place)
         return socket
@@ -135,13 +135,13 @@ def test_node_rejected_by_all_peers_serves_again_once_accepted(rig: Rig) -> None
     rig.until(lambda: "the other nodes refuse the key of n1" in rig.why_closed)
     assert rig.cluster.closed[0] == NOT_A_MEMBER
     rig.until(lambda: all(other.asked for other in rig.others))
-    rig.says(LET_IN, LET_IN, LET_IN)
+    rig.says(ACCEPTED, ACCEPTED, ACCEPTED)
     rig.until(lambda: rig.cluster.closed is None, pass_ms=PEER_RETRY_MS // 100)
     assert [other.asked for other in rig.others] != [1, 1, 1], "it has asked again"
 
 
 def test_one_rejecting_peer_does_not_stop_a_node_from_serving(rig: Rig) -> None:
-    rig.says(LET_IN, LET_IN, REFUSED)
+    rig.says(ACCEPTED, ACCEPTED, REFUSED)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
     rig.until(lambda: rig.cluster.closed is None)
@@ -154,7 +154,7 @@ def test_one_rejecting_peer_does_not_stop_a_node_from_serving(rig: Rig) -> None:
 
 def test_one_accepting_peer_does_not_outweigh_two_rejections(rig: Rig) -> None:
     """Two nodes that were removed together and then restarted still accept each other's keys."""
-    rig.says(LET_IN, REFUSED, REFUSED)
+    rig.says(ACCEPTED, REFUSED, REFUSED)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
     rig.until(lambda: "refuse the key of n1" in rig.why_closed)
@@ -165,10 +165,10 @@ def test_verdict_of_a_revoked_peer_is_ignored(rig: Rig) -> None:
     rig.cluster.merge(
         "n/n2", (5, "127.0.0.1", 7002, int(rig.others[0].place.rpartition(":")[2]), "")
     )
-    rig.says(LET_IN, REFUSED, None)
+    rig.says(ACCEPTED, REFUSED, None)
     rig.reach_all()
     rig.until(lambda: "refuse the key of n1" in rig.why_closed)
-    rig.says(REFUSED, LET_IN, None)
+    rig.says(REFUSED, ACCEPTED, None)
     rig.reach_all()
     rig.until(lambda: rig.cluster.closed is None)
     rig.until(lambda: rig.others[0].asked > 1)
@@ -203,7 +203,7 @@ def test_starting_node_waits_a_bounded_time_for_authentication(rig: Rig) -> None
 
 
 def test_node_stops_serving_when_it_learns_of_its_own_revocation(rig: Rig) -> None:
-    rig.says(LET_IN, LET_IN, LET_IN)
+    rig.says(ACCEPTED, ACCEPTED, ACCEPTED)
     rig.reach_all()
     rig.until(lambda: rig.cluster.closed is None)
     rig.cluster.merge("k/n1", (2, (), ()))
@@ -214,7 +214,7 @@ def test_accepted_node_stops_serving_if_rejected_on_reconnect(
     rig: Rig,
 ) -> None:
     """A node reconnects to unresponsive peers, and may not have heard of its revocation."""
-    rig.says(LET_IN, LET_IN, LET_IN)
+    rig.says(ACCEPTED, ACCEPTED, ACCEPTED)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
     rig.until(lambda: rig.cluster.closed is None, pass_ms=HANDSHAKE_MS)

@@ -250,8 +250,8 @@ def test_non_loopback_node_requires_authentication_or_insecure(tmp_path: Path) -
     assert "n1 has no authentication, and 10.0.0.1 can be reached from other machines" in wrong
     assert "\n  dynamo config init secured --hosts 10.0.0.1,10.0.0.1\n" in wrong
     found = load(tmp_path / "node.toml", {}, insecure=True)
-    assert (str(found.peer), found.door) == ("10.0.0.1:7101", "open")
-    assert settings(tmp_path).door == "loopback"
+    assert (str(found.peer), found.auth_mode) == ("10.0.0.1:7101", "open")
+    assert settings(tmp_path).auth_mode == "loopback"
 
 
 def founded(tmp_path: Path) -> Path:
@@ -267,7 +267,7 @@ def test_secure_init_creates_a_key_for_each_node_and_an_admin(tmp_path: Path) ->
     assert first.ring_keys == second.ring_keys
     assert list(first.ring_keys) == ["n1", "n2", "admin"]
     assert first.ring_keys["n2"].publics == (second.key.public,)
-    assert first.door == "keys"
+    assert first.auth_mode == "keys"
 
 
 @pytest.mark.parametrize(

@@ -337,7 +337,7 @@ def test_open_metrics_flag_does_not_imply_insecure(
     for host in (HOST, "10.0.0.1"):
         file.write_text(text.replace("{0}", host))
         main(["node", "start", "-c", str(file), flag])
-    assert [found.door for found in seen] == ["loopback", "open"][: 1 + (flag == "--insecure")]
+    assert [found.auth_mode for found in seen] == ["loopback", "open"][: 1 + (flag == "--insecure")]
 
 
 # --- request counters -----------------------------------------------------------------------------

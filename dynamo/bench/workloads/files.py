@@ -12,7 +12,7 @@ import msgspec
 from dynamo.bench.workloads import ycsb
 from dynamo.bench.workloads.definition import KINDS, VALUE_BYTES_MAX, Workload, WorkloadError
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.config import unknown
+from dynamo.server.config import unknown_name_error
 from dynamo.textfile import EncodingError, decode_text
 
 FOLDER = Path(__file__).parent
@@ -41,7 +41,7 @@ def load(name: str) -> Workload:
             raise WorkloadError(f"{name} is too large for a workload. For data, use --records")
         text = decode_text(data)
     except FileNotFoundError:
-        raise WorkloadError(unknown("workload or file", name, names())) from None
+        raise WorkloadError(unknown_name_error("workload or file", name, names())) from None
     except (OSError, EncodingError) as error:
         raise WorkloadError(f"cannot read workload {name}: {error}") from None
     return (parse if path.suffix.lower() == ".toml" else ycsb.parse)(path.stem, text)
@@ -59,7 +59,9 @@ def parse(name: str, text: str) -> Workload:
             raise WorkloadError(f"workload {name}: {section} must be a [{section}] section")
         for word in given:
             if word not in known:
-                raise WorkloadError(f"workload {name}: {unknown('setting', word, list(known))}")
+                raise WorkloadError(
+                    f"workload {name}: {unknown_name_error('setting', word, list(known))}"
+                )
         return given
 
     checked("", data, (*_TOP, *_SECTIONS))

@@ -20,7 +20,7 @@ from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_keys
 from dynamo.client.formatting import join_words
-from dynamo.server.initial_keys import FIRST_ADMIN
+from dynamo.server.initial_keys import INITIAL_ADMIN
 from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ COPIES = 3
 DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 
 SEEDS = 5
-ADMIN_FILE = f"{FIRST_ADMIN}.key"
+ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
 MemberAddresses = dict[str, str]  # name, client and peer of a node
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.net.key_files import SecretFileError, write_secret
-from dynamo.server.initial_keys import ALL_NODES, FIRST_ADMIN
+from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.keyring import (
     CLIENT,
     make_ring_secret,
@@ -40,12 +40,12 @@ def new_ring_keys(directory: Path, names: list[str]) -> Keys:
     make_ring_secret(secret)
     server = port_pair(read_ring_secret(secret)[1], CLIENT).public
     publics = {name: _key(directory, name, "", new_files) for name in names}
-    return Keys(publics, _key(directory, FIRST_ADMIN, server, new_files), new_files)
+    return Keys(publics, _key(directory, INITIAL_ADMIN, server, new_files), new_files)
 
 
 def shared_secrets(directory: Path) -> list[Path]:
     """Generate a cluster secret, an admin key and one key for all nodes. Return the new files."""
-    files = [directory / name for name in (SECRET, f"{FIRST_ADMIN}.key", f"{ALL_NODES}.key")]
+    files = [directory / name for name in (SECRET, f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key")]
     for earlier, later in pairwise(files):
         if later.exists() and not earlier.exists():
             raise SecretFileError(

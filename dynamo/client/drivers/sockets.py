@@ -232,7 +232,7 @@ class Sockets:
         ):
             socket.setsockopt(option, value)
         if self._key is not None:
-            self._key.show(socket)
+            self._key.set_on_socket(socket)
             # This event occurs at most once per socket, so unread events cannot accumulate.
             monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
             self._monitors[address] = monitor
