@@ -25,8 +25,8 @@ from dynamo.core.base.frames import NO_TAG, decode_frame, encode_frame, frame_ta
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
-from dynamo.net.resolver import is_name, shared
-from dynamo.net.tcp_probe import knock
+from dynamo.net.resolver import is_name, shared_resolver
+from dynamo.net.tcp_probe import probe_ports
 
 REQ = 1
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
@@ -180,7 +180,7 @@ class AdminTransport:
 
     def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
-        return knock({name: str(address) for name, address in nodes.items()}, timeout)
+        return probe_ports({name: str(address) for name, address in nodes.items()}, timeout)
 
     def request(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
@@ -273,8 +273,8 @@ def _resolve(left: dict[str, str]) -> dict[str, str]:
     for name, address in list(left.items()):
         place, done = address, True
         if is_name(address):
-            lead = shared().look(address, LOOKUP_MAX_AGE_MS)
-            place, done = lead.place, lead.done
+            lookup = shared_resolver().lookup(address, LOOKUP_MAX_AGE_MS)
+            place, done = lookup.address, lookup.done
         if done:
             resolved[name] = place
             del left[name]

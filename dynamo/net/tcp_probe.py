@@ -14,53 +14,53 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 
-from dynamo.net.resolver import is_name, shared
+from dynamo.net.resolver import is_name, shared_resolver
 
-OPEN, REFUSED, SILENT, NAMELESS = "open", "refused", "silent", "nameless"
+OPEN, REFUSED, NO_RESPONSE, UNRESOLVED = "open", "refused", "silent", "nameless"
 
-AT_ONCE_MAX = 64  # further addresses are not tried
-NAMES_AGE_MS = 10_000
+PROBES_MAX = 64  # further addresses are not tried
+LOOKUP_AGE_MS = 10_000
 
 
-def knock(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
+def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
     """Map each name to the outcome of connecting to its host:port within `wait_s` seconds.
 
     No data is sent. Inconclusive results are omitted.
     """
-    found: dict[str, str] = {}
+    outcomes: dict[str, str] = {}
     with ExitStack() as opened:
         poll = select.poll()
         trying: dict[int, tuple[str, socket.socket]] = {}
-        for name, address in list(addresses.items())[:AT_ONCE_MAX]:
-            place = address
+        for name, address in list(addresses.items())[:PROBES_MAX]:
+            resolved = address
             if is_name(address):
-                lead = shared().look(address, NAMES_AGE_MS)
-                place = lead.place
-                if lead.unknown:
-                    found[name] = NAMELESS
-            if not place:
+                lookup = shared_resolver().lookup(address, LOOKUP_AGE_MS)
+                resolved = lookup.address
+                if lookup.unknown_host:
+                    outcomes[name] = UNRESOLVED
+            if not resolved:
                 continue
-            host, _, port = place.rpartition(":")
+            host, _, port = resolved.rpartition(":")
             family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
             try:
-                knocking = opened.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                knocking.setblocking(False)
-                number = knocking.connect_ex((host.strip("[]"), int(port)))
+                connection = opened.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                connection.setblocking(False)
+                number = connection.connect_ex((host.strip("[]"), int(port)))
             except (OSError, ValueError):  # no IPv6 here, or no descriptor left
                 continue
             if number == errno.EINPROGRESS:
-                trying[knocking.fileno()] = name, knocking
-                poll.register(knocking, select.POLLOUT)
+                trying[connection.fileno()] = name, connection
+                poll.register(connection, select.POLLOUT)
             else:
-                found[name] = _word(number)
+                outcomes[name] = _outcome(number)
         until = time.monotonic() + wait_s
         while trying and (left_s := until - time.monotonic()) > 0:
             for descriptor, _ in poll.poll(left_s * 1000):
-                name, knocking = trying.pop(descriptor)
+                name, connection = trying.pop(descriptor)
                 poll.unregister(descriptor)
-                found[name] = _word(knocking.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
-    return found | {name: SILENT for name, _ in trying.values()}
+                outcomes[name] = _outcome(connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+    return outcomes | {name: NO_RESPONSE for name, _ in trying.values()}
 
 
-def _word(number: int) -> str:
-    return {0: OPEN, errno.ECONNREFUSED: REFUSED}.get(number, SILENT)
+def _outcome(number: int) -> str:
+    return {0: OPEN, errno.ECONNREFUSED: REFUSED}.get(number, NO_RESPONSE)

@@ -41,17 +41,17 @@ class Discovery:
         self._auto = settings.peer.host == AUTO
         self._own = socket.gethostname() if self._auto else settings.peer.host
         self._closed = threading.Event()
-        self._found: dict[str, list[str]] = {}  # a name is absent until its first lookup ends
+        self._resolved: dict[str, list[str]] = {}  # a name is absent until its first lookup ends
         for host in dict.fromkeys([self._own, *(seed.host for seed in self._seeds)]):
             if is_name(f"{host}:0"):
                 threading.Thread(target=self._refresh, args=(host,), daemon=True).start()
             else:
-                self._found[host] = [host]
+                self._resolved[host] = [host]
 
     def _refresh(self, host: str) -> None:
         while not self._closed.is_set():
             addresses = _resolve(host)
-            self._found[host] = addresses or self._found.get(host, [])
+            self._resolved[host] = addresses or self._resolved.get(host, [])
             self._closed.wait(REFRESH_S if addresses else RETRY_S)
 
     def close(self) -> None:
@@ -63,7 +63,7 @@ class Discovery:
         return [
             Address(address, seed.port)
             for seed in self._seeds
-            for address in self._found.get(seed.host, [])
+            for address in self._resolved.get(seed.host, [])
         ]
 
     def own_address(self, current: str = "") -> str:
@@ -72,7 +72,7 @@ class Discovery:
             return current if current and _is_local(current) else self._detect()
         if self._settings.listen or not is_name(str(self._settings.peer)):
             return self._settings.listen or self._own
-        local = [address for address in self._found.get(self._own, []) if _is_local(address)]
+        local = [address for address in self._resolved.get(self._own, []) if _is_local(address)]
         if local and all(map(is_loopback, local)) and _is_own_name(self._own):
             return ANY
         return current if current in local else min(local, key=is_loopback, default="")
@@ -81,11 +81,11 @@ class Discovery:
         remote = [seed for seed in self.seeds() if not is_loopback(seed.host)]
         if source := _source_address(remote):
             return source
-        if not remote and all(self._found.get(seed.host) for seed in self._seeds):
+        if not remote and all(self._resolved.get(seed.host) for seed in self._seeds):
             return "127.0.0.1"
-        if any(seed.host not in self._found for seed in self._seeds):
+        if any(seed.host not in self._resolved for seed in self._seeds):
             return ""
-        own = self._found.get(self._own, [])
+        own = self._resolved.get(self._own, [])
         return next((x for x in own if not is_loopback(x) and _is_local(x)), "")
 
     def why_no_address(self) -> str:
@@ -93,9 +93,9 @@ class Discovery:
         if self._auto:
             seeds = ", ".join(self._settings.seeds)
             return f"no seed ({seeds}) resolves to a reachable network; node.client sets an address"
-        if found := self._found.get(self._own):
+        if addresses := self._resolved.get(self._own):
             return (
-                f"{self._own} resolves to {', '.join(found[:3])}, which this machine does not "
+                f"{self._own} resolves to {', '.join(addresses[:3])}, which this machine does not "
                 "have; behind NAT, set node.listen"
             )
         return f"{self._own} does not resolve to an IPv4 address"
@@ -115,10 +115,10 @@ class Discovery:
 
 def _resolve(host: str) -> list[str]:
     try:
-        found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
+        infos = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
     except (OSError, ValueError):
         return []
-    return sorted({str(where[0]) for *_, where in found} - {"0.0.0.0"})[:ADDRESSES_MAX]
+    return sorted({str(where[0]) for *_, where in infos} - {"0.0.0.0"})[:ADDRESSES_MAX]
 
 
 def _is_own_name(host: str) -> bool:

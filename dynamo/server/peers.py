@@ -34,7 +34,7 @@ from dynamo.core.base.frames import IDENT_BITS, IDENT_MASK
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NAME
 from dynamo.net.addresses import Address
-from dynamo.net.resolver import is_name, shared
+from dynamo.net.resolver import is_name, shared_resolver
 from dynamo.server.send_queues import Backlog, PeerQueue
 
 TEMPORARY_QUEUES_MAX = 16
@@ -166,11 +166,11 @@ class Peers:
         """Connect the sockets whose host names have been resolved (PC5)."""
         self.resolving = False
         for socket, address in list(self._unresolved.items()):
-            lead = shared().look(str(address), LOOKUP_AGE_MS)
-            self.resolving = self.resolving or not lead.done
-            resolved = lead.place
-            if not lead.open:  # nodes listen on IPv4
-                resolved = next((x for x in lead.places if not x.startswith("[")), resolved)
+            lookup = shared_resolver().lookup(str(address), LOOKUP_AGE_MS)
+            self.resolving = self.resolving or not lookup.done
+            resolved = lookup.address
+            if not lookup.open:  # nodes listen on IPv4
+                resolved = next((x for x in lookup.addresses if not x.startswith("[")), resolved)
             if resolved:
                 del self._unresolved[socket]
                 with suppress(zmq.ZMQError):

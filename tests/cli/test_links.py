@@ -28,7 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
-from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, UNRESOLVED, probe_ports
 from dynamo.server.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
 from tests.support.manual_ring import ManualRing
@@ -468,9 +468,9 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
             "its machine is reachable, but the process is not running",
             "start it: dynamo node",
         ),
-        (SILENT, "its machine is unreachable", "ping 127.0.0.1"),
+        (NO_RESPONSE, "its machine is unreachable", "ping 127.0.0.1"),
         (OPEN, "its port is open, but the process", "check its log"),
-        (NAMELESS, "its host name does not resolve from here", "name resolution"),
+        (UNRESOLVED, "its host name does not resolve from here", "name resolution"),
     ],
 )
 def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
@@ -491,7 +491,7 @@ def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
 def test_each_down_node_has_its_own_reason(show: Show) -> None:
     ring, run = show("n1", "n2", "n3", "n4", "n5")
     ring.nodes["n4"].state = ring.nodes["n5"].state = "down"
-    ring.probes = {"n4": OPEN, "n5": SILENT}
+    ring.probes = {"n4": OPEN, "n5": NO_RESPONSE}
     output = json.loads(run("status", "--json"))
     assert [text[:30] for text in output["problems"][:2]] == [
         "n4: its port is open, but the ",
@@ -506,7 +506,7 @@ def test_each_down_node_has_its_own_reason(show: Show) -> None:
 def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
     replies = healthy_replies(5)
     del replies["n5"]
-    survey = survey_of(healthy_replies(5))._replace(replies=replies, probes={"n5": SILENT})
+    survey = survey_of(healthy_replies(5))._replace(replies=replies, probes={"n5": NO_RESPONSE})
     (finding,) = nodes(CheckInput(survey, Membership({}, {}, [])))
     assert finding.message == (
         "n5 is not responding: it is unreachable from here, but other nodes can reach it"
@@ -534,9 +534,9 @@ def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
             filler.setblocking(False)
             assert filler.connect_ex((host, int(port))) in (0, errno.EINPROGRESS)
         began = time.monotonic()
-        results = knock({"a": there, "b": gone, "c": full}, 0.2)
+        results = probe_ports({"a": there, "b": gone, "c": full}, 0.2)
         assert time.monotonic() - began < 2
-    assert results == {"a": OPEN, "b": REFUSED, "c": SILENT}
+    assert results == {"a": OPEN, "b": REFUSED, "c": NO_RESPONSE}
 
 
 # --- real nodes -----------------------------------------------------------------------------------

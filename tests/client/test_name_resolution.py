@@ -72,7 +72,7 @@ class Resolver:
 def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     made = Resolver()
     monkeypatch.setattr(socket, "getaddrinfo", made.getaddrinfo)
-    monkeypatch.setattr(names, "_of_process", [])
+    monkeypatch.setattr(names, "_instance", [])
     ignore_stalls(monkeypatch)
     yield made
     made.released.set()
@@ -129,29 +129,29 @@ def test_consistently_slow_name_is_reached(
 def test_hung_lookups_do_not_starve_other_names(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(names, "SEARCHES_MAX", 3)
-    monkeypatch.setattr(names, "PATIENCE_MS", 60_000)
+    monkeypatch.setattr(names, "LOOKUPS_MAX", 3)
+    monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 60_000)
     resolver.known["good.test"] = ["127.0.0.1"]
-    lookups = names.shared()
+    lookups = names.shared_resolver()
     for number in range(5):
-        lookups.look(f"slow{number}.test:1", 1_000)
+        lookups.lookup(f"slow{number}.test:1", 1_000)
     await_(lambda: resolver.asked.total() >= 3)
-    assert not lookups.look("good.test:1", 1_000).done
+    assert not lookups.lookup("good.test:1", 1_000).done
     assert resolver.asked.total() == 3
-    monkeypatch.setattr(names, "PATIENCE_MS", 100)
-    await_(lambda: lookups.look("good.test:1", 1_000).place == "127.0.0.1:1")
+    monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 100)
+    await_(lambda: lookups.lookup("good.test:1", 1_000).address == "127.0.0.1:1")
 
 
 def test_ctrl_c_while_starting_a_lookup_does_not_block_later_ones(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver.known["good.test"] = ["127.0.0.1"]
-    lookups = names.shared()
+    lookups = names.shared_resolver()
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", interrupted)
         with pytest.raises(KeyboardInterrupt):
-            lookups.look("good.test:1", 1_000)
-    await_(lambda: lookups.look("good.test:1", 1_000).place == "127.0.0.1:1")
+            lookups.lookup("good.test:1", 1_000)
+    await_(lambda: lookups.lookup("good.test:1", 1_000).address == "127.0.0.1:1")
 
 
 def interrupted(thread: threading.Thread) -> None:

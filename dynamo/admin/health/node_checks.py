@@ -25,15 +25,15 @@ from dynamo.admin.survey import (
     Survey,
 )
 from dynamo.client.formatting import duration_text, join_words, plural, sides_text
-from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, UNRESOLVED
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5
 PROBE_CAUSES = {
     REFUSED: "its machine is reachable, but the process is not running",
-    SILENT: "its machine is unreachable: it is off, disconnected or behind a firewall",
+    NO_RESPONSE: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
-    NAMELESS: "its host name does not resolve from here",
+    UNRESOLVED: "its host name does not resolve from here",
 }
 # Nodes reject each other's gossip unless these settings match.
 SHARED_SETTINGS = ("n", "r", "w", "partitions")
@@ -117,7 +117,7 @@ def absence_cause(survey: Survey, name: str) -> str:
         return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
     probe = survey.probes.get(name, "")
     if survey.is_up_for_peers(name):  # so it runs, unless that has just changed
-        if probe in (SILENT, NAMELESS):
+        if probe in (NO_RESPONSE, UNRESOLVED):
             return "it is unreachable from here, but other nodes can reach it"
         if probe == OPEN:
             return "other nodes can reach it, but this command timed out"
@@ -157,11 +157,11 @@ def _down_node_fix(survey: Survey, name: str) -> str:
             "check its log and the load on its machine. If this persists, kill the process and "
             f"restart it: {start}. {lost}"
         ),
-        SILENT: (
+        NO_RESPONSE: (
             f"check whether its machine is up: ping {address.host}. If so, a firewall or route is "
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
-        NAMELESS: f"look up {address.host} on several machines, and fix name resolution. {lost}",
+        UNRESOLVED: f"look up {address.host} on several machines, and fix name resolution. {lost}",
     }.get(survey.probes.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
 
 
@@ -175,7 +175,7 @@ def _quorum_fix(survey: Survey) -> str:
         if refused := _refused_settings(survey, name):
             return f"set {refused[1]} for {name}, and restart it"
     first = ""
-    if off := [name for name in away if survey.probes.get(name) == SILENT]:
+    if off := [name for name in away if survey.probes.get(name) == NO_RESPONSE]:
         first = f"restore the machines or network connections of {join_words(off)}; "
     if hang := [name for name in away if survey.probes.get(name) == OPEN]:
         first += f"kill the hung processes of {join_words(hang)}; "
@@ -212,7 +212,9 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             fix = f"set {refused[1]} for {name}, and restart it"
         elif state == "down" and not responds:
             fix = _down_node_fix(survey, name)
-        elif not responds and survey.probes.get(name) == SILENT and survey.is_up_for_peers(name):
+        elif (
+            not responds and survey.probes.get(name) == NO_RESPONSE and survey.is_up_for_peers(name)
+        ):
             fix = (
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
                 "or run the command on a member's machine"

@@ -44,7 +44,7 @@ from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
-from dynamo.net.resolver import Lead, is_name, shared
+from dynamo.net.resolver import Lookup, is_name, shared_resolver
 
 log = logging.getLogger("dynamo.client")
 
@@ -251,7 +251,7 @@ class Sockets:
         self._opened(address, int(socket.getsockopt(zmq.FD)))
         if named:
             self._places[address] = ""
-            self._follow(now_ms(), address, shared().look(address, SEARCH_MS))
+            self._follow(now_ms(), address, shared_resolver().lookup(address, SEARCH_MS))
         return socket
 
     def _renew(self, now: int) -> None:
@@ -290,22 +290,22 @@ class Sockets:
         named, knocks = address in self._places, now - since >= KNOCK_MS
         if not knocks and not (named and address in self._down):
             return "", False
-        lead = shared().look(address, SEARCH_MS, knocks)
+        lookup = shared_resolver().lookup(address, SEARCH_MS, knocks)
         if named:
-            self._follow(now, address, lead)
-        return lead.trouble, lead.unknown
+            self._follow(now, address, lookup)
+        return lookup.error, lookup.unknown_host
 
-    def _follow(self, now: int, address: str, lead: Lead) -> None:
+    def _follow(self, now: int, address: str, lookup: Lookup) -> None:
         """Connect to the address that a name resolves to, if it has changed."""
         place = self._places[address]
-        if not lead.place or lead.place == place:
+        if not lookup.address or lookup.address == place:
             return
         if not place:
-            self._places[address] = lead.place
+            self._places[address] = lookup.address
             with suppress(zmq.ZMQError):
-                _connect(self._sockets[address], lead.place)
-        elif place not in lead.places or (
-            lead.open and now - self._down.get(address, now) >= SEARCH_MS
+                _connect(self._sockets[address], lookup.address)
+        elif place not in lookup.addresses or (
+            lookup.open and now - self._down.get(address, now) >= SEARCH_MS
         ):
             self._replace(now, address)
 
@@ -318,9 +318,9 @@ class Sockets:
             return
         searched = max(self._searched.get(address, since), since)
         age_ms = now - searched - max(SEARCH_MS, searched - since)
-        if age_ms >= 0 and (lead := shared().look(address, age_ms)).done:
+        if age_ms >= 0 and (lookup := shared_resolver().lookup(address, age_ms)).done:
             self._searched[address] = now
-            self._follow(now, address, lead)
+            self._follow(now, address, lookup)
 
     def _look_for_refusals(self, now: int) -> None:
         for address in [a for a in self._monitors if a not in self._up]:
