@@ -11,7 +11,7 @@ from typing import Any
 
 from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
-from dynamo.server.exposition import Families, missing
+from dynamo.server.exposition import Families, missing_dependency
 
 Samples = list[list[Any]]
 EVENTS = {
@@ -38,7 +38,7 @@ class Collector:
     """
 
     def __init__(self, **clients: View[Any]) -> None:
-        if why := missing():
+        if why := missing_dependency():
             raise ConfigurationError(why)
         if not clients:
             raise ConfigurationError("name the clients to collect from: Collector(shop=kv)")

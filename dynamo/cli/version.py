@@ -23,11 +23,11 @@ def version(shell: Shell) -> None:
     """
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
-    from dynamo.server.metrics import build
+    from dynamo.server.metrics import build_fingerprint
 
     program = {
         "version": VERSION,
-        "build": build(),
+        "build": build_fingerprint(),
         "format": _format(),
         "protocol": PROTOCOL,
         "python": platform.python_version(),

@@ -10,14 +10,14 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 INSTALL = "pip install prometheus-client"
 
 
-def missing() -> str:
+def missing_dependency() -> str:
     """An error message if prometheus-client is not installed, otherwise ""."""
     if find_spec("prometheus_client") is None:
         return f"metrics need the package prometheus-client: {INSTALL}"
     return ""
 
 
-def text(families: Sequence[Sequence[Any]]) -> str:
+def format_metrics(families: Sequence[Sequence[Any]]) -> str:
     """Format all metric families, each with its help text and type."""
     from prometheus_client.exposition import generate_latest
 
@@ -32,21 +32,21 @@ class Families:
         self._families = families
 
     def collect(self) -> Iterator[Any]:
-        for name, kind, about, samples in self._families:
-            yield _metric(name, kind, about, samples)
+        for name, kind, help_text, samples in self._families:
+            yield _metric(name, kind, help_text, samples)
 
 
-def _metric(name: str, kind: str, about: str, samples: Sequence[Sequence[Any]]) -> Any:
+def _metric(name: str, kind: str, help_text: str, samples: Sequence[Sequence[Any]]) -> Any:
     from prometheus_client import core
 
     labels = list(samples[0][0]) if samples else []
     if kind == "histogram":
-        spans = core.HistogramMetricFamily(name, about, labels=labels)
+        histogram = core.HistogramMetricFamily(name, help_text, labels=labels)
         for values, buckets, total in samples:
-            spans.add_metric(list(values.values()), buckets, total)
-        return spans
-    made: Any = core.CounterMetricFamily if kind == "counter" else core.GaugeMetricFamily
-    family = made(name, about, labels=labels)
+            histogram.add_metric(list(values.values()), buckets, total)
+        return histogram
+    family_class: Any = core.CounterMetricFamily if kind == "counter" else core.GaugeMetricFamily
+    family = family_class(name, help_text, labels=labels)
     for values, value in samples:
         family.add_metric(list(values.values()), value)
     return family

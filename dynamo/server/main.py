@@ -59,7 +59,7 @@ from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError, monotonic_ms
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
-from dynamo.server.scrapes import Scrapes
+from dynamo.server.scrapes import HttpProcess
 from dynamo.server.timing import RequestStats
 from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
 
@@ -146,7 +146,7 @@ def _run(
     _raise_descriptor_limit()
     if settings.key is not None:
         os.umask(0o077)  # keep the store and audit log private to this user
-    scrapes = Scrapes(settings.name, settings.metrics) if settings.metrics is not None else None
+    http = HttpProcess(settings.name, settings.metrics) if settings.metrics is not None else None
     store = memory or open_store(
         settings.data_dir,
         settings.durability,
@@ -164,8 +164,8 @@ def _run(
     timing = RequestStats(settings.config.timeout_ms_max)
     figures = NodeMetrics(settings, node, timing)
     node.inspection.handlers["metrics"] = figures.report
-    if scrapes is not None:
-        watch[scrapes.descriptor] = lambda: scrapes.answer(figures.report())
+    if http is not None:
+        watch[http.descriptor] = lambda: http.send_report(figures.report())
 
     def begin_backup(into: str) -> backup.Finish:
         about: reports.BackupContents = {
@@ -175,8 +175,8 @@ def _run(
         return backup.begin(store, settings, path, into, about)
 
     def close(linger_ms: int) -> None:
-        if scrapes is not None:
-            scrapes.close()
+        if http is not None:
+            http.close()
         server.close(linger_ms)
         node.close()
         if store is not memory:
@@ -185,8 +185,8 @@ def _run(
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage)
     try:
         server.open()
-        if scrapes is not None:
-            scrapes.open()
+        if http is not None:
+            http.open()
     except StartError:
         close(0)
         raise

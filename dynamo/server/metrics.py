@@ -31,13 +31,13 @@ from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
 
 Family = tuple[str, str, str, list[list[Any]]]
 
-FRESH_S = 1.0
+CACHE_S = 1.0
 # Maximum hint targets, or nodes blocking a purge, that are named. The rest are summed.
 NAMED_MAX = 20
 OTHERS = "others"
 STATES = ("up", "suspect", "down")
 # Reasons for rejecting frames or requests, as counted by the loop, the guard and the core.
-REFUSALS = (
+REJECT_REASONS = (
     "short",
     "foreign",
     "version",
@@ -83,17 +83,17 @@ COUNTERS = {
 }
 
 
-def build() -> str:
+def build_fingerprint() -> str:
     """A fingerprint of the installed source code, with a suffix if modules are compiled.
 
     Unlike the version, it distinguishes checkouts between two releases.
     """
     root = Path(__file__).parent.parent
-    found = 0
+    checksum = 0
     for part in ("core", "server", "storage"):
         for path in sorted((root / part).rglob("*.py")):
-            found = crc32(path.read_bytes(), crc32(path.name.encode(), found))
-    return f"{found:08x}-compiled" if sources.compiled() else f"{found:08x}"
+            checksum = crc32(path.read_bytes(), crc32(path.name.encode(), checksum))
+    return f"{checksum:08x}-compiled" if sources.compiled() else f"{checksum:08x}"
 
 
 class NodeMetrics:
@@ -103,18 +103,18 @@ class NodeMetrics:
         self._settings = settings
         self._node = node
         self._timing = timing
-        node.inspection.build = build()
+        node.inspection.build = build_fingerprint()
         self._began_s = time.time()
-        self._taken_s = -FRESH_S
+        self._taken_s = -CACHE_S
         self._report: reports.Metrics | None = None
 
     def report(self) -> reports.Metrics:
         """Return readiness, the reason if not ready, and all metrics, up to a second old."""
         now_s = time.monotonic()
-        if self._report is None or now_s - self._taken_s >= FRESH_S:
+        if self._report is None or now_s - self._taken_s >= CACHE_S:
             self._taken_s = now_s
             status = self._node.inspection.status()
-            why = self._why_not(status)
+            why = self._not_ready_reason(status)
             self._report = {
                 "node": self._settings.name,
                 "version": VERSION,
@@ -124,7 +124,7 @@ class NodeMetrics:
             }
         return self._report
 
-    def _why_not(self, status: reports.Status) -> str:
+    def _not_ready_reason(self, status: reports.Status) -> str:
         closed = self._node.cluster.closed
         if closed is not None:
             _, reason = closed
@@ -135,10 +135,10 @@ class NodeMetrics:
 
     def _families(self, status: reports.Status, ready: bool) -> Iterable[Family]:
         settings = self._settings
-        about = {"node": settings.name, "cluster": settings.cluster.name}
-        about |= {"version": VERSION, "durability": settings.durability}
-        about |= {"door": settings.auth_mode}
-        yield _gauge("node_info", "Node identity and settings as labels; always 1", [[about, 1]])
+        labels = {"node": settings.name, "cluster": settings.cluster.name}
+        labels |= {"version": VERSION, "durability": settings.durability}
+        labels |= {"door": settings.auth_mode}
+        yield _gauge("node_info", "Node identity and settings as labels; always 1", [[labels, 1]])
         yield _gauge(
             "ready",
             "1 if the node is serving requests and counts toward all read quorums",
@@ -156,7 +156,7 @@ class NodeMetrics:
         text = "Offset of this node's clock from the ring's median; positive if ahead"
         yield _gauge("clock_ahead_seconds", text, [] if ahead_ms is None else ahead_ms / 1000)
         stats = self._node.stats
-        refused = [[{"reason": reason}, stats[f"refused_{reason}"]] for reason in REFUSALS]
+        refused = [[{"reason": reason}, stats[f"refused_{reason}"]] for reason in REJECT_REASONS]
         yield _counter("refused_frames", "Frames and connections refused, by reason", refused)
         for name, (key, text) in COUNTERS.items():
             yield _counter(name, text, stats[key])
@@ -165,18 +165,26 @@ class NodeMetrics:
 
     def _requests(self, status: reports.Status) -> Iterable[Family]:
         timing = self._timing
-        answers = [
+        counts = [
             [{"kind": kind, "outcome": outcome}, count]
             for (kind, outcome), count in timing.outcomes().items()
         ]
         yield _counter(
-            "requests", "Client requests completed by this node, by kind and outcome", answers
+            "requests", "Client requests completed by this node, by kind and outcome", counts
         )
-        spans = [_spans({"kind": kind}, found) for kind, found in timing.durations().items()]
+        samples = [
+            _histogram_sample({"kind": kind}, histogram)
+            for kind, histogram in timing.durations().items()
+        ]
         text = "Latency from sending a request to its response, sampled every 16th request"
-        yield "dynamo_request_duration_seconds", "histogram", text, spans
+        yield "dynamo_request_duration_seconds", "histogram", text, samples
         text = "Duration of event loop iterations: receive, handle and commit"
-        yield "dynamo_turn_duration_seconds", "histogram", text, [_spans({}, timing.turns)]
+        yield (
+            "dynamo_turn_duration_seconds",
+            "histogram",
+            text,
+            [_histogram_sample({}, timing.turns)],
+        )
         yield _gauge("requests_pending", "Requests in flight", status["pending"])
 
     def _replicas(self, status: reports.Status) -> Iterable[Family]:
@@ -221,21 +229,21 @@ class NodeMetrics:
 def _links(status: reports.Status) -> Iterable[Family]:
     """Yield link metrics for each peer that is up, or only the worst value if there are many."""
     up = {
-        name: reports.LinkStats(*told)
-        for name, told in status["links"].items()
+        name: reports.LinkStats(*stats)
+        for name, stats in status["links"].items()
         if status["peers"][name] == "up"
     }
     trips = {name: link.ms / 1000 for name, link in up.items() if link.ms >= 0}
     text = "Typical round-trip time of recent probes to a peer"
-    yield _gauge("probe_round_trip_seconds", text, _worst("peer", trips))
+    yield _gauge("probe_round_trip_seconds", text, _samples_or_max("peer", trips))
     lost = {name: round(link.lost / link.probes, 3) for name, link in up.items() if link.probes}
     text = "Fraction of recent probes to a peer that got a late response or none"
-    yield _gauge("probes_lost_ratio", text, _worst("peer", lost))
+    yield _gauge("probes_lost_ratio", text, _samples_or_max("peer", lost))
     text = "Event loop lag in seconds, 75th percentile"
     yield _gauge("late_seconds", text, status["late_ms"] / 1000)
 
 
-def _worst(label: str, values: dict[str, float]) -> list[list[Any]]:
+def _samples_or_max(label: str, values: dict[str, float]) -> list[list[Any]]:
     """Return a sample per name, or only the maximum if there are more than NAMED_MAX."""
     if len(values) > NAMED_MAX:
         return [[{label: OTHERS}, max(values.values())]]
@@ -243,15 +251,15 @@ def _worst(label: str, values: dict[str, float]) -> list[list[Any]]:
 
 
 def _hints(status: reports.Status) -> Iterable[Family]:
-    yield _gauge("hints", "Pending hints, by target replica", _named("home", status["hints"]))
+    yield _gauge("hints", "Pending hints, by target replica", _top_samples("home", status["hints"]))
     yield _gauge(
         "hint_bytes",
         "Bytes of pending hints, by target replica",
-        _named("home", status["hint_bytes"]),
+        _top_samples("home", status["hint_bytes"]),
     )
 
 
-def _named(label: str, counts: dict[str, int]) -> list[list[Any]]:
+def _top_samples(label: str, counts: dict[str, int]) -> list[list[Any]]:
     """Return a sample for each of the largest counts, and one for the sum of the rest."""
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
     samples: list[list[Any]] = [[{label: name}, count] for name, count in ordered[:NAMED_MAX]]
@@ -271,7 +279,7 @@ def _tombstones(deleted: reports.Tombstones) -> Iterable[Family]:
     )
     text = "1 for each node that is blocking the purge of tombstones"
     yield _gauge(
-        "tombstones_kept_by", text, _named("blocker", dict.fromkeys(deleted["kept_by"], 1))
+        "tombstones_kept_by", text, _top_samples("blocker", dict.fromkeys(deleted["kept_by"], 1))
     )
 
 
@@ -334,13 +342,13 @@ def _samples(value: Any) -> list[list[Any]]:
     return value if isinstance(value, list) else [[{}, value]]
 
 
-def _spans(labels: dict[str, str], found: Histogram) -> list[Any]:
+def _histogram_sample(labels: dict[str, str], histogram: Histogram) -> list[Any]:
     """Return a histogram sample with cumulative bucket counts."""
     total, buckets = 0, []
-    for bound_ms, count in zip((*BOUNDS_MS, None), found.buckets, strict=True):
+    for bound_ms, count in zip((*BOUNDS_MS, None), histogram.buckets, strict=True):
         total += count
         buckets.append([f"{bound_ms / 1000:g}" if bound_ms else "+Inf", total])
-    return [labels, buckets, found.total_ms / 1000]
+    return [labels, buckets, histogram.total_ms / 1000]
 
 
 def version() -> str:

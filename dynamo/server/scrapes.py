@@ -25,7 +25,7 @@ import msgspec
 
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
-from dynamo.server.exposition import missing
+from dynamo.server.exposition import missing_dependency
 from dynamo.server.initial_keys import is_loopback
 from dynamo.server.loop import StartError
 
@@ -37,33 +37,35 @@ BIND_S = 3.0
 RESTART_S = 2.0
 
 
-class Scrapes:
+class HttpProcess:
     """Runs the HTTP process. `descriptor` becomes readable when it requests metrics."""
 
     def __init__(self, name: str, address: Address) -> None:
         """Raises StartError if prometheus-client is not installed."""
-        if why := missing():
+        if why := missing_dependency():
             raise StartError(f"node.metrics is set, but {why}. Alternatively, remove that setting")
         self._name = name
         self._address = address
-        self._mine, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._mine.setblocking(False)
+        self._node_socket, self._child_socket = socket.socketpair(
+            socket.AF_UNIX, socket.SOCK_SEQPACKET
+        )
+        self._node_socket.setblocking(False)
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
-        self._ended = threading.Event()
-        self._starts = threading.Lock()  # keeps a start from racing with `close`
-        self._keeper = threading.Thread(target=self._keep, name="scrapes", daemon=True)
+        self._closed = threading.Event()
+        self._start_lock = threading.Lock()  # keeps a start from racing with `close`
+        self._supervisor = threading.Thread(target=self._supervise, name="scrapes", daemon=True)
 
     @property
     def descriptor(self) -> int:
-        return self._mine.fileno()
+        return self._node_socket.fileno()
 
     def open(self) -> None:
         """Bind the port and start the process. Raises StartError."""
         self._listener = self._bind()
         if not is_loopback(self._address.host):
             log.warning(f"metrics at {self._address} can be read without authentication")
-        self._keeper.start()
+        self._supervisor.start()
 
     def _bind(self) -> socket.socket:
         deadline = time.monotonic() + BIND_S
@@ -78,32 +80,32 @@ class Scrapes:
                     ) from None
                 time.sleep(0.05)
 
-    def answer(self, report: reports.Metrics) -> None:
+    def send_report(self, report: reports.Metrics) -> None:
         """Send a report to the HTTP process. Call this between two steps."""
         with suppress(OSError):  # the process is not reading, and will ask again
-            self._mine.recv(16)
-            self._mine.send(msgspec.json.encode(report))
+            self._node_socket.recv(16)
+            self._node_socket.send(msgspec.json.encode(report))
 
     # --- the process ------------------------------------------------------------------------------
 
-    def _keep(self) -> None:
+    def _supervise(self) -> None:
         """Keep the process running until the node stops. This runs in its own thread."""
-        while not self._ended.is_set():
+        while not self._closed.is_set():
             try:
                 process = self._start()
             except OSError as error:  # for example, at a container's process limit
                 log.error(f"cannot start the metrics HTTP process: {error}")
             else:
                 code = process.wait() if process else 0
-                if not self._ended.is_set():
+                if not self._closed.is_set():
                     log.error("the metrics HTTP process exited", extra={"data": {"code": code}})
-            self._ended.wait(RESTART_S)
+            self._closed.wait(RESTART_S)
 
     def _start(self) -> subprocess.Popen[bytes] | None:
-        with self._starts:
-            if self._ended.is_set() or self._listener is None:
+        with self._start_lock:
+            if self._closed.is_set() or self._listener is None:
                 return None
-            shared = (self._listener.fileno(), self._theirs.fileno())
+            shared = (self._listener.fileno(), self._child_socket.fileno())
             command = [sys.executable, "-m", "dynamo.server.web", self._name, *map(str, shared)]
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, pass_fds=shared
@@ -112,12 +114,12 @@ class Scrapes:
 
     def close(self) -> None:
         """Stop the process and release the port."""
-        with self._starts:
-            self._ended.set()
+        with self._start_lock:
+            self._closed.set()
             if self._process is not None:
                 self._process.kill()
-        if self._keeper.is_alive():
-            self._keeper.join()
-        for opened in (self._listener, self._mine, self._theirs):
+        if self._supervisor.is_alive():
+            self._supervisor.join()
+        for opened in (self._listener, self._node_socket, self._child_socket):
             if opened is not None:
                 opened.close()

@@ -6,8 +6,8 @@
     anything else   404 or 405; 400 for invalid HTTP
 
 Each connection carries one request of at most `REQUEST_BYTES`, and must complete within
-`PATIENCE_S`. At `CONNECTIONS_MAX` the oldest connection is closed, so idle connections cannot lock
-out new ones.
+`REQUEST_TIMEOUT_S`. At `CONNECTIONS_MAX` the oldest connection is closed, so idle connections
+cannot lock out new ones.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dynamo.server.exposition import CONTENT_TYPE, text
+from dynamo.server.exposition import CONTENT_TYPE, format_metrics
 
 CONNECTIONS_MAX = 32
 REQUEST_BYTES = 8 << 10
-PATIENCE_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 # How long a report is cached, and how long the node has to supply a new one.
-FRESH_S = 1.0
-SILENT_S = 1.0
+CACHE_S = 1.0
+REPORT_TIMEOUT_S = 1.0
 REPORT_BYTES_MAX = 1 << 20
 
 _REASONS = {
@@ -41,11 +41,11 @@ _REASONS = {
 }
 
 
-class Hangs(Exception):
+class NodeStalled(Exception):
     """The node's event loop is not responding."""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     body: str
     kind: str = "text/plain; charset=utf-8"
@@ -58,16 +58,16 @@ class Answer(NamedTuple):
         )
 
 
-class Reports:
+class ReportCache:
     """Caches the node's latest report and refreshes it on demand."""
 
     def __init__(self, name: str, node: socket.socket) -> None:
         self._name = name
         self._node = node
         self._report: dict[str, Any] = {}
-        self._taken_s = 0.0
-        self._asked_s = 0.0  # 0 if no request is pending
-        self._came = asyncio.Event()
+        self._received_s = 0.0
+        self._requested_s = 0.0  # 0 if no request is pending
+        self._received = asyncio.Event()
 
     def receive(self) -> None:
         """Read a report from the node. If the node has exited, this process exits too."""
@@ -75,25 +75,25 @@ class Reports:
         if not packet:
             os._exit(0)
         self._report = json.loads(packet)
-        self._taken_s, self._asked_s = time.monotonic(), 0.0
-        self._came.set()
+        self._received_s, self._requested_s = time.monotonic(), 0.0
+        self._received.set()
 
     async def latest(self) -> dict[str, Any]:
-        """Return a report that is at most a second old. Raises Hangs."""
-        if self._report and time.monotonic() - self._taken_s < FRESH_S:
+        """Return a report that is at most a second old. Raises NodeStalled."""
+        if self._report and time.monotonic() - self._received_s < CACHE_S:
             return self._report
-        if not self._asked_s:
-            self._came.clear()
+        if not self._requested_s:
+            self._received.clear()
             with suppress(BlockingIOError):
                 self._node.send(b"?")
-            self._asked_s = time.monotonic()
-        asked_s = self._asked_s
+            self._requested_s = time.monotonic()
+        requested_s = self._requested_s
         try:
-            async with asyncio.timeout(SILENT_S):
-                await self._came.wait()
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                await self._received.wait()
         except TimeoutError:
-            silent_s = time.monotonic() - asked_s
-            raise Hangs(
+            silent_s = time.monotonic() - requested_s
+            raise NodeStalled(
                 f"{self._name} is stalled: its event loop has not responded for {silent_s:.1f} s"
             ) from None
         return self._report
@@ -102,78 +102,82 @@ class Reports:
 class HttpListener:
     """Accepts connections and serves one request on each."""
 
-    def __init__(self, reports: Reports, name: str) -> None:
+    def __init__(self, reports: ReportCache, name: str) -> None:
         self._reports = reports
         self._name = name
-        self._open: dict[asyncio.WriteTransport, None] = {}  # oldest first
+        self._connections: dict[asyncio.WriteTransport, None] = {}  # oldest first
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._open) >= CONNECTIONS_MAX:
-            oldest = next(iter(self._open))
-            del self._open[oldest]
+        if len(self._connections) >= CONNECTIONS_MAX:
+            oldest = next(iter(self._connections))
+            del self._connections[oldest]
             oldest.abort()
         transport = writer.transport
-        self._open[transport] = None
+        self._connections[transport] = None
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                answer, with_body = await self._answer(reader)
-                body = answer.body.encode()
-                writer.write(answer.head(len(body)).encode() + (body if with_body else b""))
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                response, with_body = await self._respond(reader)
+                body = response.body.encode()
+                writer.write(response.head(len(body)).encode() + (body if with_body else b""))
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError, EOFError):
             transport.abort()  # disconnected or too slow
         finally:
-            self._open.pop(transport, None)
+            self._connections.pop(transport, None)
 
-    async def _answer(self, reader: asyncio.StreamReader) -> tuple[Answer, bool]:
+    async def _respond(self, reader: asyncio.StreamReader) -> tuple[HttpResponse, bool]:
         """Return the response, and whether to send its body."""
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             method, target, protocol = head.partition(b"\r\n")[0].decode("ascii").split(" ")
         except (asyncio.LimitOverrunError, ValueError):
-            return Answer(400, f"expected an HTTP request of at most {REQUEST_BYTES} bytes\n"), True
+            return HttpResponse(
+                400, f"expected an HTTP request of at most {REQUEST_BYTES} bytes\n"
+            ), True
         if not protocol.startswith("HTTP/1."):
-            return Answer(400, "expected an HTTP/1.1 request\n"), True
+            return HttpResponse(400, "expected an HTTP/1.1 request\n"), True
         path = target.partition("?")[0]
         if path not in ("/healthz", "/livez", "/metrics"):
-            return Answer(404, "not found: use /livez, /healthz or /metrics\n"), method != "HEAD"
+            return HttpResponse(
+                404, "not found: use /livez, /healthz or /metrics\n"
+            ), method != "HEAD"
         if method not in ("GET", "HEAD"):
-            return Answer(405, "only GET and HEAD\n"), True
+            return HttpResponse(405, "only GET and HEAD\n"), True
         pages = {"/healthz": self._health, "/livez": self._liveness, "/metrics": self._metrics}
         return await pages[path](), method == "GET"
 
-    async def _liveness(self) -> Answer:
+    async def _liveness(self) -> HttpResponse:
         try:
             await self._reports.latest()
-        except Hangs as error:
-            return Answer(503, f"{error}\n")
-        return Answer(200, "ok\n")
+        except NodeStalled as error:
+            return HttpResponse(503, f"{error}\n")
+        return HttpResponse(200, "ok\n")
 
-    async def _health(self) -> Answer:
+    async def _health(self) -> HttpResponse:
         try:
             report = await self._reports.latest()
-            found = {key: report[key] for key in ("node", "ready", "why")}
-        except Hangs as error:
-            found = {"node": self._name, "ready": False, "why": str(error)}
-        body = json.dumps(found, ensure_ascii=False) + "\n"
-        return Answer(200 if found["ready"] else 503, body, "application/json")
+            health = {key: report[key] for key in ("node", "ready", "why")}
+        except NodeStalled as error:
+            health = {"node": self._name, "ready": False, "why": str(error)}
+        body = json.dumps(health, ensure_ascii=False) + "\n"
+        return HttpResponse(200 if health["ready"] else 503, body, "application/json")
 
-    async def _metrics(self) -> Answer:
+    async def _metrics(self) -> HttpResponse:
         try:
             report = await self._reports.latest()
-        except Hangs as error:
-            return Answer(503, f"{error}\n")
-        return Answer(200, text(report["metrics"]), CONTENT_TYPE)
+        except NodeStalled as error:
+            return HttpResponse(503, f"{error}\n")
+        return HttpResponse(200, format_metrics(report["metrics"]), CONTENT_TYPE)
 
 
 async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
     """Serve requests until the node exits."""
     node.setblocking(False)
-    reports = Reports(name, node)
+    reports = ReportCache(name, node)
     asyncio.get_running_loop().add_reader(node, reports.receive)
-    door = HttpListener(reports, name)
-    server = await asyncio.start_server(door.serve, sock=listener, limit=REQUEST_BYTES)
+    http = HttpListener(reports, name)
+    server = await asyncio.start_server(http.serve, sock=listener, limit=REQUEST_BYTES)
     await server.serve_forever()
 
 

@@ -18,7 +18,7 @@ import pytest
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
-from dynamo.server.exposition import text
+from dynamo.server.exposition import format_metrics
 from dynamo.server.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
@@ -47,7 +47,7 @@ def figures(tmp_path: Path) -> NodeMetrics:
 
 def exported(figures: NodeMetrics) -> dict[str, str]:
     """Name -> type, as Prometheus sees them."""
-    lines = text(figures.report()["metrics"]).splitlines()
+    lines = format_metrics(figures.report()["metrics"]).splitlines()
     return dict(line.split(" ")[2:4] for line in lines if line.startswith("# TYPE "))
 
 

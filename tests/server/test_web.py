@@ -31,7 +31,7 @@ from dynamo.server import scrapes as scraping
 from dynamo.server import web
 from dynamo.server.config import ConfigError, load
 from dynamo.server.loop import Server, StartError
-from dynamo.server.scrapes import Scrapes
+from dynamo.server.scrapes import HttpProcess
 from dynamo.server.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from tests.support.stub_node import StubNode, write_settings
 
@@ -110,7 +110,7 @@ def test_serving_node_is_healthy_and_counts_client_requests(lone: Lone) -> None:
         for number in range(40):
             kv[f"k{number}"] = number
             assert kv[f"k{number}"] == number
-    time.sleep(web.FRESH_S)
+    time.sleep(web.CACHE_S)
     status, text = lone.get("/metrics")
     assert status == 200
     found = samples(text)
@@ -153,7 +153,9 @@ def test_idle_and_non_reading_connections_do_not_block_others(lone: Lone) -> Non
         for _ in range(5):
             assert lone.health()[0] == 200
             assert lone.get("/metrics")[0] == 200
-        assert time.monotonic() - began < web.PATIENCE_S  # no request waited for them to time out
+        assert (
+            time.monotonic() - began < web.REQUEST_TIMEOUT_S
+        )  # no request waited for them to time out
         for each in idle:  # they are closed eventually, or at once if evicted
             with suppress(ConnectionResetError):
                 assert each.recv(1) == b""
@@ -227,13 +229,13 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
     *ports, port = free_ports(5)
     settings = write_settings(tmp_path, ports, False, "")
     node = Sleeper(settings)
-    scrapes = Scrapes("n1", Address(HOST, port))
+    scrapes = HttpProcess("n1", Address(HOST, port))
     report = {"node": "n1", "ready": True, "why": "", "metrics": []}
     answers: list[float] = []
 
     def answer() -> None:
         answers.append(time.monotonic())
-        scrapes.answer(report)
+        scrapes.send_report(report)
 
     server = Server(settings, node, {scrapes.descriptor: answer})
     scrapes.open()
@@ -269,14 +271,14 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
 ) -> None:
     monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
     with pytest.raises(StartError, match="pip install prometheus-client"):
-        Scrapes("n1", Address(HOST, 1))
+        HttpProcess("n1", Address(HOST, 1))
 
 
 @pytest.mark.net
 def test_metrics_port_in_use_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scraping, "BIND_S", 0.1)
     with socket.create_server((HOST, 0)) as taken:
-        scrapes = Scrapes("n1", Address(HOST, taken.getsockname()[1]))
+        scrapes = HttpProcess("n1", Address(HOST, taken.getsockname()[1]))
         with pytest.raises(StartError, match=r"Choose another one for node\.metrics"):
             scrapes.open()
         scrapes.close()
@@ -288,13 +290,13 @@ def test_a_process_that_cannot_be_started_is_retried(
 ) -> None:
     (port,) = free_ports(1)
     monkeypatch.setattr(scraping, "RESTART_S", 0.01)
-    scrapes = Scrapes("n1", Address(HOST, port))
+    scrapes = HttpProcess("n1", Address(HOST, port))
     try:
         with monkeypatch.context() as patch:
             patch.setattr("sys.executable", "/missing/python")
             scrapes.open()
             while "cannot start the metrics HTTP process" not in caplog.text:
-                assert scrapes._keeper.is_alive()
+                assert scrapes._supervisor.is_alive()
                 time.sleep(0.01)
         assert ask(port, "/missing")[0] == 404
     finally:

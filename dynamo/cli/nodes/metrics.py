@@ -40,8 +40,8 @@ def metrics(shell: Shell, node: str | None) -> None:
         shell.emit(report)
         return
     from dynamo.client.errors import ConfigurationError
-    from dynamo.server.exposition import missing, text
+    from dynamo.server.exposition import format_metrics, missing_dependency
 
-    if why := missing():
+    if why := missing_dependency():
         raise ConfigurationError(f"{why}. Alternatively, use --json, which does not need it")
-    shell.print(text(report["metrics"]).rstrip("\n"))
+    shell.print(format_metrics(report["metrics"]).rstrip("\n"))
