@@ -17,7 +17,7 @@ from dynamo.storage import StoreError, StoreUnusable
 STOPPED, FAILED, REFUSED = 0, 1, 2
 
 # Errors that may be temporary, with advice for the operator.
-_OF_DISKS = {
+_DISK_ERRORS = {
     errno.ENOSPC: "the disk is full: free some space",
     errno.EDQUOT: "this user's disk quota is exhausted: free some space, or raise the quota",
     errno.EROFS: "the file system is read-only: remount it read-write",
@@ -26,7 +26,7 @@ _OF_DISKS = {
     errno.EMFILE: "too many files are open: raise the limit (ulimit -n, or LimitNOFILE)",
     errno.ENFILE: "too many files are open on this machine: raise fs.file-max",
 }
-_OF_ADDRESSES = (errno.EADDRINUSE, errno.EADDRNOTAVAIL)
+_ADDRESS_ERRORS = (errno.EADDRINUSE, errno.EADDRNOTAVAIL)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -36,30 +36,30 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def disk_trouble(error: BaseException) -> str:
+def disk_problem(error: BaseException) -> str:
     """Describe the disk problem that caused an error, or return "" if there was none.
 
     RocksDB reports no errno, so its messages are searched for the system's error text.
     """
     for cause in _chain(error):
         number = getattr(cause, "errno", None)
-        if number in _OF_DISKS:
-            return _OF_DISKS[number]
-        for number, sentence in _OF_DISKS.items():
+        if number in _DISK_ERRORS:
+            return _DISK_ERRORS[number]
+        for number, advice in _DISK_ERRORS.items():
             if os.strerror(number) in str(cause):
-                return sentence
+                return advice
     return ""
 
 
-def is_of_addresses(error: BaseException) -> bool:
+def is_address_error(error: BaseException) -> bool:
     """Whether a port is in use or an address is not available. Both can be temporary."""
-    return any(getattr(cause, "errno", None) in _OF_ADDRESSES for cause in _chain(error))
+    return any(getattr(cause, "errno", None) in _ADDRESS_ERRORS for cause in _chain(error))
 
 
 def exit_code(error: Exception) -> int:
     """The exit code for an expected startup error."""
-    if disk_trouble(error) or is_of_addresses(error):
+    if disk_problem(error) or is_address_error(error):
         return FAILED
     # Other store errors mean that the directory is locked or not writable, as before a mount.
-    may_pass = isinstance(error, StoreError) and not isinstance(error, StoreUnusable)
-    return FAILED if may_pass else REFUSED
+    temporary = isinstance(error, StoreError) and not isinstance(error, StoreUnusable)
+    return FAILED if temporary else REFUSED

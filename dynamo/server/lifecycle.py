@@ -72,11 +72,11 @@ class Lifecycle:
             return
         self._alone_due_ms = now_ms + ALONE_REPEAT_MS
         names = ", ".join(self._settings.seeds[:SEEDS_SHOWN])
-        if found := self._discovery.seeds():
+        if seeds := self._discovery.seeds():
             log.warning(
                 f"no other node has responded at {names}: check that one is running and reachable, "
                 "and has the same cluster name and secret file",
-                extra={"data": {"addresses": ",".join(map(str, found[:SEEDS_SHOWN]))}},
+                extra={"data": {"addresses": ",".join(map(str, seeds[:SEEDS_SHOWN]))}},
             )
         else:
             log.warning(f"no seed resolves to an IPv4 address yet: {names}")

@@ -17,7 +17,7 @@ from dynamo.core.cluster.items import IN, LEAVING, LEFT, OUT, REMOVED
 INFO, WARNING = logging.INFO, logging.WARNING
 
 # event -> (level, message, field name for the event's arguments)
-SENTENCES: dict[str, tuple[int, str, str]] = {
+EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "up": (INFO, "peer is up", "peer"),
     "suspect": (WARNING, "peer is suspect: it is not responding", "peer"),
     "down": (WARNING, "peer is down: its writes are kept as hints", "peer"),
@@ -112,7 +112,7 @@ _STATUSES = {
     REMOVED: "a node was removed from the ring",
 }
 
-Line = tuple[int, str, dict[str, Any]]  # level, sentence, fields
+Line = tuple[int, str, dict[str, Any]]  # level, message, fields
 
 
 class LogEvents:
@@ -120,34 +120,34 @@ class LogEvents:
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
-        self._people = -1
+        self._membership_version = -1
         self._closed: tuple[int, str] | None = None
         # name -> (status, address) as last logged. The state at startup is not logged.
-        self._known = self._look()
+        self._known = self._snapshot()
 
-    def _look(self) -> dict[str, tuple[int, str]]:
+    def _snapshot(self) -> dict[str, tuple[int, str]]:
         cluster = self._cluster
-        self._people = cluster.membership_version
+        self._membership_version = cluster.membership_version
         return {
             name: (cluster.status(name), f"{record.host}:{record.peer_port}")
             for name, record in cluster.records.items()
         }
 
-    def news(self) -> Iterator[Line]:
+    def changes(self) -> Iterator[Line]:
         """Yield a log line for each change."""
         if self._cluster.closed is not self._closed:
-            yield from self._open_or_closed()
-        if self._cluster.membership_version == self._people:
+            yield from self._serving_changes()
+        if self._cluster.membership_version == self._membership_version:
             return
-        known, self._known = self._known, self._look()
-        for name, (status, place) in self._known.items():
-            old_status, old_place = known.get(name, (None, None))
+        known, self._known = self._known, self._snapshot()
+        for name, (status, address) in self._known.items():
+            old_status, old_address = known.get(name, (None, None))
             if old_status != status:
                 yield INFO, _STATUSES[status], {"node": name}
-            elif old_place != place:
-                yield INFO, "a node has changed its address", {"node": name, "peer": place}
+            elif old_address != address:
+                yield INFO, "a node has changed its address", {"node": name, "peer": address}
 
-    def _open_or_closed(self) -> Iterator[Line]:
+    def _serving_changes(self) -> Iterator[Line]:
         before, self._closed = self._closed, self._cluster.closed
         if self._closed is None:
             yield INFO, "serving client requests", {}

@@ -32,7 +32,7 @@ def setup(node: str, form: str, level: str, stream: TextIO | None = None) -> Non
     root.propagate = False
 
 
-def keep_audit(path: Path, node: str) -> None:
+def open_audit_log(path: Path, node: str) -> None:
     """Also write ring changes and denied access to an audit log.
 
     Five files of 10 MB are kept. Repeated events are counted rather than written
@@ -48,7 +48,7 @@ def keep_audit(path: Path, node: str) -> None:
     logging.getLogger(AUDIT).addHandler(handler)
 
 
-def _at(record: logging.LogRecord) -> str:
+def _timestamp(record: logging.LogRecord) -> str:
     moment = datetime.fromtimestamp(record.created, UTC)
     return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
 
@@ -61,8 +61,8 @@ class _Text(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         data = getattr(record, "data", {})
         part = record.name.removeprefix(ROOT + ".")
-        line = f"{_at(record)} {record.levelname} {self._node} {part}: {record.getMessage()}"
-        line += "".join(f" {key}={_plain(value)}" for key, value in data.items())
+        line = f"{_timestamp(record)} {record.levelname} {self._node} {part}: {record.getMessage()}"
+        line += "".join(f" {key}={_quoted(value)}" for key, value in data.items())
         if record.exc_info:
             line += "\n" + self.formatException(record.exc_info)
         return line
@@ -75,7 +75,7 @@ class _Json(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields: dict[str, Any] = {
-            "at": _at(record),
+            "at": _timestamp(record),
             "level": record.levelname.lower(),
             "node": self._node,
             "part": record.name.removeprefix(ROOT + "."),
@@ -87,7 +87,7 @@ class _Json(logging.Formatter):
         return json.dumps(fields, default=str)
 
 
-def _plain(value: object) -> str:
+def _quoted(value: object) -> str:
     # A name received over the network may contain anything. Quoting keeps a record on one line.
     text = str(value)
     return text if text.isprintable() and " " not in text and text else json.dumps(text)

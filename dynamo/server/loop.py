@@ -64,7 +64,7 @@ from dynamo.server.guard import Guard, sender_key
 from dynamo.server.hot_keys import HotKeys
 from dynamo.server.keyring import CLIENT, PEER
 from dynamo.server.locked_out import LockedOut
-from dynamo.server.log_events import SENTENCES, LogEvents
+from dynamo.server.log_events import EVENT_MESSAGES, LogEvents
 from dynamo.server.logs import RateLimitedLog
 from dynamo.server.peers import Peers
 from dynamo.server.polling import IN as IN
@@ -333,7 +333,7 @@ class Server:
             self._log_events()
         if self._hourly_log is not None:
             self._hourly_log.log(INSECURE_WARNING, "open", now_ms)
-        for level, text, data in self._event_log.news():
+        for level, text, data in self._event_log.changes():
             log.log(level, text, extra={"data": data})
 
     def _poll_timeout_ms(self, wait_ms: int | None) -> int:
@@ -581,7 +581,9 @@ class Server:
 
     def _log_events(self) -> None:
         for event in self._node.events:
-            level, text, field = SENTENCES.get(event[0], (logging.WARNING, str(event[0]), "about"))
+            level, text, field = EVENT_MESSAGES.get(
+                event[0], (logging.WARNING, str(event[0]), "about")
+            )
             details = ", ".join(map(str, event[1:]))
             if event[0] == "malformed":
                 self._limited_log.log(

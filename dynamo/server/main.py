@@ -51,9 +51,9 @@ from dynamo.server.exit_codes import (
     FAILED,
     REFUSED,
     STOPPED,
-    disk_trouble,
+    disk_problem,
     exit_code,
-    is_of_addresses,
+    is_address_error,
 )
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError, monotonic_ms
@@ -88,7 +88,9 @@ def start(
     HTTP port only.
     """
     if not __debug__:
-        return _refuse("a node cannot run under python -O, because its assertions protect the data")
+        return _print_error(
+            "a node cannot run under python -O, because its assertions protect the data"
+        )
     wake = _catch_signals()
     where = path
     try:
@@ -115,13 +117,13 @@ def _serve(settings: Settings, path: Path, wake: int, exit_with_stdin: bool, tri
                     return code
             except StartError as error:
                 tries -= 1
-                if not tries or not is_of_addresses(error):
+                if not tries or not is_address_error(error):
                     raise
                 log.error(f"{error}. Trying again; press Ctrl-C to stop")
-                placed = discovery.settings_at(address)
-                places = [placed.bound(placed.client), placed.bound(placed.peer)]
-                places += [settings.metrics] if settings.metrics is not None else []
-                if not ports.wait(places, wake, lambda: _told_to_stop(wake)):
+                resolved = discovery.settings_at(address)
+                addresses = [resolved.bound(resolved.client), resolved.bound(resolved.peer)]
+                addresses += [settings.metrics] if settings.metrics is not None else []
+                if not ports.wait(addresses, wake, lambda: _stop_requested(wake)):
                     break
     return STOPPED
 
@@ -130,7 +132,7 @@ def _await_address(discovery: Discovery, stops: list[int]) -> str:
     """Wait for the node's IP address. Returns "" if the node is stopped first."""
     log_at = time.monotonic() + 1
     while not (address := discovery.own_address()):
-        if any(map(_told_to_stop, select.select(stops, [], [], ADDRESS_POLL_S)[0])):
+        if any(map(_stop_requested, select.select(stops, [], [], ADDRESS_POLL_S)[0])):
             break
         if time.monotonic() >= log_at:
             log_at += ADDRESS_LOG_S
@@ -162,17 +164,17 @@ def _run(
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
     timing = RequestStats(settings.config.timeout_ms_max)
-    figures = NodeMetrics(settings, node, timing)
-    node.inspection.handlers["metrics"] = figures.report
+    metrics = NodeMetrics(settings, node, timing)
+    node.inspection.handlers["metrics"] = metrics.report
     if http is not None:
-        watch[http.descriptor] = lambda: http.send_report(figures.report())
+        watch[http.descriptor] = lambda: http.send_report(metrics.report())
 
     def begin_backup(into: str) -> backup.Finish:
-        about: reports.BackupContents = {
+        contents: reports.BackupContents = {
             "keys": node.replica.keys,
             "ring_version": node.table.version,
         }
-        return backup.begin(store, settings, path, into, about)
+        return backup.begin(store, settings, path, into, contents)
 
     def close(linger_ms: int) -> None:
         if http is not None:
@@ -191,8 +193,8 @@ def _run(
         close(0)
         raise
     if settings.key is not None:
-        logs.keep_audit(settings.data_dir / "audit.log", settings.name)
-    outlasted = _loop(settings, store, node, server, lifecycle)
+        logs.open_audit_log(settings.data_dir / "audit.log", settings.name)
+    was_duplicate = _loop(settings, store, node, server, lifecycle)
     if lifecycle.moved:
         log.warning("this node's IP address has changed: listening on the new one")
         close(0)
@@ -201,12 +203,12 @@ def _run(
     log.info(
         "the other process with this node's name has stopped: exiting; restart this node to "
         "resume service"
-        if outlasted
+        if was_duplicate
         else "stopping"
     )
-    _tell_manager("STOPPING=1")
+    _notify_systemd("STOPPING=1")
     close(LINGER_MS)
-    return FAILED if outlasted else STOPPED
+    return FAILED if was_duplicate else STOPPED
 
 
 def _loop(
@@ -229,7 +231,7 @@ def _loop(
         reclaimer.poll(now_ms)
         return lifecycle.is_over(now_ms)
 
-    _settle_memory()
+    _tune_gc()
     lifecycle.update_seeds()
     server.turn(0)
     _announce(settings)
@@ -277,11 +279,11 @@ def _announce(settings: Settings) -> None:
     line = {"ready": True, "node": settings.name, **addresses, "pid": os.getpid()}
     with suppress(OSError):  # a closed stdout is no reason to stop serving
         print(json.dumps(line), flush=True)
-    _tell_manager("READY=1")
+    _notify_systemd("READY=1")
     log.info("serving", extra={"data": {**addresses, "durability": settings.durability}})
 
 
-def _tell_manager(state: str) -> None:
+def _notify_systemd(state: str) -> None:
     """Notify systemd if it asked for notifications (Type=notify); see sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET")
     if address:
@@ -299,29 +301,29 @@ def _catch_signals() -> int:
     os.set_blocking(writer, False)
     signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     for number in STOP_SIGNALS:
-        signal.signal(number, _noted)
+        signal.signal(number, _ignore_signal)
     return reader
 
 
-def _noted(number: int, frame: FrameType | None) -> None:
+def _ignore_signal(number: int, frame: FrameType | None) -> None:
     """Do nothing: the signal is reported through the wakeup pipe."""
 
 
 def _stop(lifecycle: Lifecycle, descriptor: int) -> None:
-    if _told_to_stop(descriptor):
+    if _stop_requested(descriptor):
         lifecycle.stop(monotonic_ms())
 
 
-def _told_to_stop(descriptor: int) -> bool:
+def _stop_requested(descriptor: int) -> bool:
     with suppress(BlockingIOError):
-        told = os.read(descriptor, 4096)
+        data = os.read(descriptor, 4096)
         # On stdin, only end of file matters. In the signal pipe, only stop signals do, because a
         # profiler's timer writes to it as well.
-        return not told if descriptor == 0 else any(number in STOP_SIGNALS for number in told)
+        return not data if descriptor == 0 else any(number in STOP_SIGNALS for number in data)
     return False
 
 
-def _settle_memory() -> None:
+def _tune_gc() -> None:
     """Exclude long-lived objects from garbage collection, and collect less often.
 
     A request frees about as many containers as it creates, so few collections find anything, and a
@@ -345,32 +347,34 @@ def _raise_descriptor_limit() -> None:
 
 def _end(error: Exception, where: Path) -> int:
     """Report a startup error and return the exit code. After a runtime error, exit here."""
-    trouble = disk_trouble(error)
+    problem = disk_problem(error)
     if isinstance(error, StoreFailed):
         _die(
-            "the store failed; the uncommitted writes were not acknowledged", error, where, trouble
+            "the store failed; the uncommitted writes were not acknowledged", error, where, problem
         )
     if isinstance(error, MemoryError):
-        trouble = "out of memory: raise the memory limit, or lower tuning.pending_bytes_max"
-    elif isinstance(error, OSError) and error.filename and not trouble:
-        trouble = f"cannot access {error.filename}: {error.strerror}"
+        problem = "out of memory: raise the memory limit, or lower tuning.pending_bytes_max"
+    elif isinstance(error, OSError) and error.filename and not problem:
+        problem = f"cannot access {error.filename}: {error.strerror}"
     if not isinstance(error, ConfigError | StartError | StoreError):
         bug = "internal error (a bug): exiting because the node's state is unknown"
-        _die("the node cannot continue" if trouble else bug, error, where, trouble)
-    if trouble and not isinstance(error, StoreError):  # the error names its file or port
-        return _refuse(f"{error} ({trouble})", exit_code(error))
-    return _refuse(f"cannot use {where}: {trouble}" if trouble else str(error), exit_code(error))
+        _die("the node cannot continue" if problem else bug, error, where, problem)
+    if problem and not isinstance(error, StoreError):  # the error names its file or port
+        return _print_error(f"{error} ({problem})", exit_code(error))
+    return _print_error(
+        f"cannot use {where}: {problem}" if problem else str(error), exit_code(error)
+    )
 
 
-def _refuse(sentence: str, code: int = REFUSED) -> int:
-    print(f"dynamo: {sentence}", file=sys.stderr, flush=True)
+def _print_error(message: str, code: int = REFUSED) -> int:
+    print(f"dynamo: {message}", file=sys.stderr, flush=True)
     return code
 
 
-def _die(sentence: str, error: BaseException, where: Path, trouble: str) -> NoReturn:
-    if trouble:  # a traceback would only obscure the advice
-        log.critical(f"{sentence}. {where}: {trouble}")
+def _die(message: str, error: BaseException, where: Path, problem: str) -> NoReturn:
+    if problem:  # a traceback would only obscure the advice
+        log.critical(f"{message}. {where}: {problem}")
     else:
-        log.critical(sentence, exc_info=error)
+        log.critical(message, exc_info=error)
     sys.stderr.flush()
     os._exit(FAILED)

@@ -18,10 +18,10 @@ from dynamo.net.addresses import Address
 # supervisor decides what to do.
 TRIES = 4
 WAIT_S = 20.0
-LOOK_S = 0.25
+POLL_S = 0.25
 
 
-def wait(places: Sequence[Address], wake: int, told_to_stop: Callable[[], bool]) -> bool:
+def wait(addresses: Sequence[Address], wake: int, stop_requested: Callable[[], bool]) -> bool:
     """Wait up to WAIT_S until all addresses can be bound. Returns False if asked to stop.
 
     `wake` is a descriptor that becomes readable when a signal arrives.
@@ -30,18 +30,18 @@ def wait(places: Sequence[Address], wake: int, told_to_stop: Callable[[], bool])
     poll.register(wake, select.POLLIN)
     until = time.monotonic() + WAIT_S
     while time.monotonic() < until:
-        if poll.poll(LOOK_S * 1000) and told_to_stop():
+        if poll.poll(POLL_S * 1000) and stop_requested():
             return False
-        if all(map(_can_be_had, places)):
+        if all(map(_can_bind, addresses)):
             break
     return True
 
 
-def _can_be_had(place: Address) -> bool:
+def _can_bind(address: Address) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
         try:
-            probe.bind(place)
+            probe.bind(address)
         except OSError:
             return False
     return True

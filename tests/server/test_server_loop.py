@@ -29,7 +29,7 @@ from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.embedded.processes import free_ports
 from dynamo.server import admission, loop, send_queues
 from dynamo.server import peers as visiting
-from dynamo.server.log_events import SENTENCES
+from dynamo.server.log_events import EVENT_MESSAGES
 from dynamo.server.loop import Server, StartError
 from dynamo.server.send_queues import batches
 from tests.support.stub_node import STATUS, StubNode, from_client, write_settings
@@ -684,7 +684,7 @@ def test_every_core_event_has_a_log_message() -> None:
     for file in core.rglob("*.py"):
         noted |= set(re.findall(r'events\.append\(\s*\(\s*"([^"]+)"', file.read_text("utf-8")))
     assert "up" in noted
-    assert noted - {"malformed"} <= SENTENCES.keys()
+    assert noted - {"malformed"} <= EVENT_MESSAGES.keys()
 
 
 # --- Startup and shutdown ---------------------------------------------------------------------

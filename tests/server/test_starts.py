@@ -23,7 +23,7 @@ import dynamo
 from dynamo.embedded.processes import NodeProcess, PortTaken, free_ports
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
-from dynamo.server.exit_codes import FAILED, REFUSED, disk_trouble, exit_code
+from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code
 from dynamo.server.loop import StartError
 from dynamo.storage import (
     StoreDamaged,
@@ -78,7 +78,7 @@ def test_store_opening_errors_are_classified() -> None:
     kinds = [type(opening_error(DATA, found)) for found in ("Corruption", "comparator", "x")]
     assert kinds == [StoreDamaged, StoreMismatch, StoreError]
     assert type(opening_error(DATA, "While lock file")) is StoreLocked
-    assert disk_trouble(StoreError("anything else")) == ""
+    assert disk_problem(StoreError("anything else")) == ""
 
 
 # --- Processes ------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ import dynamo
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.embedded.processes import free_ports
-from dynamo.server.exit_codes import disk_trouble
+from dynamo.server.exit_codes import disk_problem
 from dynamo.storage import (
     MemoryStore,
     StoreFailed,
@@ -369,7 +369,7 @@ def test_permanently_full_disk_fails_the_store_without_losing_commits(
     confirmed = list(range(300))
     with pytest.raises(StoreFailed) as failed:
         put_until_it_fails(store, confirmed)
-    assert disk_trouble(failed.value) == "the disk is full: free some space"
+    assert disk_problem(failed.value) == "the disk is full: free some space"
     store.close()
     rest.unlink()
     store = reopen(disk.data)
@@ -400,7 +400,7 @@ confirmed = list(range(350))
 try:
     test.put_until_it_fails(store, confirmed)
 except test.StoreFailed as error:
-    print(len(confirmed), test.disk_trouble(error))
+    print(len(confirmed), test.disk_problem(error))
 """
 
 SERVES = f"""{SMALL}
