@@ -22,7 +22,7 @@ from dynamo.core.cluster.items import KINDS
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.backup import BackupError, read_note
+from dynamo.server.backup import BackupError, read_manifest
 
 if TYPE_CHECKING:
     from dynamo.storage.offline import SalvageReader
@@ -89,7 +89,7 @@ class RollbackSource:
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         stores, totals = salvage.find_stores(Path(self._name)), salvage.SalvageTotals()
         with suppress(BackupError):  # a stopped node's directory has no note
-            self.taken_ms = max(read_note(path.parent)["wall_ms"] for path in stores.values())
+            self.taken_ms = max(read_manifest(path.parent)["wall_ms"] for path in stores.values())
         with salvage.open_stores(stores, None, False) as readers:
             if len({store.identity.get("cluster") for store in readers.values()}) > 1:
                 raise Refused(f"{self._name} holds the data of more than one ring: specify one")

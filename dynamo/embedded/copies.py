@@ -64,10 +64,10 @@ def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, 
     from dynamo.storage import StoreDamaged, StoreError
 
     try:
-        before = rehome.read(path / SECRET)
+        before = rehome.read_secret_file(path / SECRET)
         if before is None:
             return  # no node has ever started
-        secret = rehome.derived(before, str(path), birth_of(path))
+        secret = rehome.derive_secret(before, str(path), birth_of(path))
         folders = {entry.name: path / entry.name / "data" for entry in entries}
         held = {name: data for name, data in folders.items() if (data / "CURRENT").exists()}
         weights = rehome.weights(next(iter(held.values()))) if held else {}
@@ -77,14 +77,14 @@ def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, 
         ]
         relabel = partial(re.sub, r"/[0-9a-f]+,", f"/{secret.id},")
         for name, data in held.items():
-            rehome.rehome(data, name, rehome.Shape(members, partitions, n), relabel)
+            rehome.convert(data, name, rehome.RingLayout(members, partitions, n), relabel)
         secret.write(path / SECRET, replace=True)
     except StoreDamaged as error:
         raise ConfigurationError(
             f"{path} is an incomplete copy, probably made while the ring was writing: copy it "
             "again while the ring is closed"
         ) from error
-    except (rehome.Unfit, StoreError, SecretFileError) as error:
+    except (rehome.RestoreError, StoreError, SecretFileError) as error:
         raise ConfigurationError(
             f"{path} is a copy of another ring's directory and cannot be made independent: {error}"
         ) from error

@@ -15,7 +15,7 @@ A node detects that its directory was restored. It uses new actors, does not cou
 quorums until it has synced, and merges its data with the other replicas (see `replica`, `rollback`,
 `rocks`). The same procedure therefore restores one node of a running ring or all nodes of a lost
 one. A backup restored with another ring's configuration becomes part of that ring, and keeps
-neither the addresses nor the secret of the original (see `rehome`).
+neither the addresses nor the secret of the original (see `convert`).
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from dynamo.storage.synced import sync, write_synced
 
 log = logging.getLogger("dynamo.server")
 
-NOTE, DATA, FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
-LEFT = "backup.part"  # in the node's data directory while a backup is being written
+MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
+STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
 PART = ".part"  # suffix of an incomplete directory
 
 
@@ -53,7 +53,7 @@ class BackupError(Exception):
     """A backup or restore failed. The message says why and what to do."""
 
 
-def secret_of(file: Path) -> Path:
+def secret_path(file: Path) -> Path:
     """The path of the secret file that a node's configuration file refers to."""
     named = read_file(file, os.environ).get("cluster", {}).get("secret_file")
     named = os.environ.get("DYNAMO_CLUSTER_SECRET_FILE", named or SECRET)
@@ -67,12 +67,12 @@ Finish = Callable[[], reports.Backup]
 
 
 def begin(
-    store: Store, settings: Settings, file: Path, into: str, about: reports.BackupContents
+    store: Store, settings: Settings, file: Path, into: str, contents: reports.BackupContents
 ) -> Finish:
     """Checkpoint the node for `into`/NAME, and return a function that finishes the backup.
 
     That function can run in any thread, and returns the contents of `backup.json`, including the
-    extra fields in `about`. Both steps raise BackupError.
+    extra fields in `contents`. Both steps raise BackupError.
 
     The node is blocked during this call, so it only hard-links the tables next to the store.
     Copying them to another file system can take minutes, and happens in the second step.
@@ -81,15 +81,15 @@ def begin(
     if not folder.is_absolute():
         raise BackupError(f"{into!r} is not an absolute path")
     began = time.monotonic()
-    near = settings.data_dir / LEFT  # on the file system of the store, so never copied
+    checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store, so never copied
     try:
-        shutil.rmtree(near, ignore_errors=True)  # left by a node that crashed during a backup
-        store.checkpoint(near)
+        shutil.rmtree(checkpoint, ignore_errors=True)  # left by a node that crashed during a backup
+        store.checkpoint(checkpoint)
     except OSError as error:
-        raise _cannot_write(near, error) from None
+        raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
         raise BackupError(str(error)) from None
-    return partial(_finish, near, folder, settings, file, about, began)
+    return partial(_finish, checkpoint, folder, settings, file, contents, began)
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
@@ -98,11 +98,11 @@ def _cannot_write(path: Path, error: Exception) -> BackupError:
 
 
 def _finish(
-    near: Path,
+    checkpoint: Path,
     folder: Path,
     settings: Settings,
     file: Path,
-    about: reports.BackupContents,
+    contents: reports.BackupContents,
     began: float,
 ) -> reports.Backup:
     """Move a checkpoint to its destination, and add the backup's other files.
@@ -116,42 +116,42 @@ def _finish(
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
-        _bring(near, draft / DATA)
+        _move_checkpoint(checkpoint, draft / DATA)
         configuration, secret = _read_settings(file)
-        (draft / FILE).write_bytes(configuration)
+        (draft / CONFIG_FILE).write_bytes(configuration)
         _write_secret(secret, draft / SECRET)
-        note: reports.BackupNote = {
+        manifest: reports.BackupNote = {
             "node": settings.name,
             "cluster": settings.label,
             "wall_ms": time.time_ns() // 1_000_000,
             "bytes": size_of(draft),
-            **about,
+            **contents,
             "took_ms": round((time.monotonic() - began) * 1000),
         }
-        write_synced(draft / NOTE, json.dumps(note, indent=1) + "\n")
+        write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
         draft.rename(target)
         sync(target.parent)
     except (OSError, ValueError) as error:
         raise _cannot_write(draft, error) from None
     finally:
-        shutil.rmtree(near, ignore_errors=True)
-    return {**note, "path": str(target)}
+        shutil.rmtree(checkpoint, ignore_errors=True)
+    return {**manifest, "path": str(target)}
 
 
-def _bring(near: Path, target: Path) -> None:
+def _move_checkpoint(checkpoint: Path, target: Path) -> None:
     """Move a checkpoint. Across file systems or mounts, copy and sync its files."""
     try:
-        near.rename(target)
+        checkpoint.rename(target)
         return
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
     target.mkdir(mode=0o700)
-    for file in sorted(near.iterdir()):
+    for file in sorted(checkpoint.iterdir()):
         shutil.copyfile(file, target / file.name)
         sync(target / file.name)
     sync(target)
-    shutil.rmtree(near)
+    shutil.rmtree(checkpoint)
 
 
 def no_backup(into: str) -> Finish:
@@ -159,43 +159,45 @@ def no_backup(into: str) -> Finish:
     raise BackupError("this node cannot write a backup")
 
 
-class Saver:
+class BackupRunner:
     """Runs requested backups. Each starts between two steps and finishes in a thread."""
 
-    __slots__ = ("_begin", "_thread", "answers")
+    __slots__ = ("_begin", "_thread", "responses")
 
     def __init__(self, begin: Callable[[str], Finish]) -> None:
         self._begin = begin
         self._thread: Thread | None = None
-        self.answers: deque[tuple[Any, Message]] = deque()  # (client, message), to be sent
+        self.responses: deque[tuple[Any, Message]] = deque()  # (client, message), to be sent
 
-    def save(self, client: Any, req: int, into: str) -> None:
+    def start(self, client: Any, req: int, into: str) -> None:
         """Back up the store to a directory, unless a backup is already in progress."""
         if self._thread is not None and self._thread.is_alive():
-            self._answer(client, req, BackupError("another backup of this node is being written"))
+            self._respond(client, req, BackupError("another backup of this node is being written"))
             return
         try:
             finish = self._begin(into)
         except BackupError as error:
-            self._answer(client, req, error)
+            self._respond(client, req, error)
             return
 
-        def save() -> None:
+        def run() -> None:
             try:
-                note = finish()
+                manifest = finish()
                 log.info("backup written", extra={"data": {"into": into}})
-                self._answer(client, req, note)
+                self._respond(client, req, manifest)
             except BackupError as error:
-                self._answer(client, req, error)
+                self._respond(client, req, error)
 
-        self._thread = Thread(target=save, daemon=True)
+        self._thread = Thread(target=run, daemon=True)
         self._thread.start()
 
-    def _answer(self, client: Any, req: int, what: reports.Backup | BackupError) -> None:
-        if isinstance(what, BackupError):
-            self.answers.append((client, m.Failed(req, INVALID, str(what), 0, 0, [], [], 0, 0)))
+    def _respond(self, client: Any, req: int, outcome: reports.Backup | BackupError) -> None:
+        if isinstance(outcome, BackupError):
+            self.responses.append(
+                (client, m.Failed(req, INVALID, str(outcome), 0, 0, [], [], 0, 0))
+            )
         else:
-            self.answers.append((client, m.StatusIs(req, msgspec.json.encode(what))))
+            self.responses.append((client, m.StatusIs(req, msgspec.json.encode(outcome))))
 
 
 def size_of(folder: Path) -> int:
@@ -207,7 +209,7 @@ def _read_settings(file: Path) -> tuple[bytes, bytes]:
     """The configuration and secret files, which may have changed since the node started."""
     try:
         configuration = b"" if is_fileless(file, os.environ) else file.read_bytes()
-        return configuration, secret_of(file).read_bytes()
+        return configuration, secret_path(file).read_bytes()
     except (OSError, ValueError, ConfigError) as error:
         raise BackupError(f"cannot read {file} or its secret file: {error}") from None
 
@@ -220,38 +222,38 @@ def _write_secret(secret: bytes, target: Path) -> None:
 # --- restoring ------------------------------------------------------------------------------------
 
 
-def read_note(backup: Path) -> reports.BackupNote:
+def read_manifest(backup: Path) -> reports.BackupNote:
     """Read `backup.json`. Raises BackupError if the directory is not a complete backup."""
     try:
-        note: reports.BackupNote = json.loads((backup / NOTE).read_text())
-        return note
+        manifest: reports.BackupNote = json.loads((backup / MANIFEST).read_text())
+        return manifest
     except FileNotFoundError:
         pass
     except (OSError, ValueError) as error:
-        raise BackupError(f"cannot read {backup / NOTE}: {error}") from None
-    inside = sorted(found.parent.name for found in backup.glob(f"*/{NOTE}"))
+        raise BackupError(f"cannot read {backup / MANIFEST}: {error}") from None
+    inside = sorted(path.parent.name for path in backup.glob(f"*/{MANIFEST}"))
     if inside:
         raise BackupError(
             f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
         )
-    raise BackupError(f"{backup} is not a complete backup: it has no {NOTE}")
+    raise BackupError(f"{backup} is not a complete backup: it has no {MANIFEST}")
 
 
-def check(backup: Path, note: reports.BackupNote, settings: Settings) -> None:
+def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> None:
     """Raise BackupError unless the backup can be restored to the node in `settings`."""
-    if note["node"] != settings.name:
+    if manifest["node"] != settings.name:
         raise BackupError(
-            f"{backup} is a backup of node {note['node']}, but the configuration file is for "
+            f"{backup} is a backup of node {manifest['node']}, but the configuration file is for "
             f"{settings.name}: a node can only be restored from its own backup"
         )
     if settings.durability == "memory":
         raise BackupError(f'{settings.name} keeps nothing on disk: its durability is "memory"')
 
 
-Settle = Callable[[Path], None]
+Converter = Callable[[Path], None]
 
 
-def own_ring(backup: Path, settings: Settings, file: Path) -> Settle | None:
+def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Converter | None:
     """Return a function that converts the restored data for use in a separate ring.
 
     Returns None if the backup belongs to the ring in `settings`. Raises BackupError if neither is
@@ -259,22 +261,22 @@ def own_ring(backup: Path, settings: Settings, file: Path) -> Settle | None:
     """
     from dynamo.server import rehome
 
-    secret = secret_of(file)
+    secret = secret_path(file)
     try:
-        own = rehome.secret_of_copy(settings, secret, backup / SECRET, backup / FILE)
+        own = rehome.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
         if own is None:
             return None
-        shape = rehome.shape_of(settings)
-        rehome.check(backup / DATA, settings.name, shape)
-    except (rehome.Unfit, StoreError) as error:
+        layout = rehome.layout_of(settings)
+        rehome.check(backup / DATA, settings.name, layout)
+    except (rehome.RestoreError, StoreError) as error:
         raise BackupError(str(error)) from None
 
-    def settle(data: Path) -> None:
+    def convert(data: Path) -> None:
         own.write(secret)
-        label = settings_of(file).label  # the secret is part of it
-        rehome.rehome(data, settings.name, shape, lambda _: label)
+        label = load_settings(file).label  # the secret is part of it
+        rehome.convert(data, settings.name, layout, lambda _: label)
 
-    return settle
+    return convert
 
 
 def has_moved(backup: Path, settings: Settings) -> bool:
@@ -282,8 +284,10 @@ def has_moved(backup: Path, settings: Settings) -> bool:
     from dynamo.server import rehome
 
     try:
-        return bool((backup / FILE).stat().st_size) and rehome.has_moved(settings, backup / FILE)
-    except (rehome.Unfit, OSError):
+        return bool((backup / CONFIG_FILE).stat().st_size) and rehome.has_moved(
+            settings, backup / CONFIG_FILE
+        )
+    except (rehome.RestoreError, OSError):
         return False
 
 
@@ -291,16 +295,16 @@ def restore(
     backup: Path,
     data_dir: Path,
     secret: Path,
-    copied: Callable[[int], None],
-    settle: Settle | None = None,
+    on_copied: Callable[[int], None],
+    convert: Converter | None = None,
 ) -> Path | None:
     """Restore the data directory of a stopped node, and return where the old one was moved.
 
-    `copied` is called with the size of each file. The directory appears only when it is complete.
-    For `settle`, see `own_ring`.
+    `on_copied` is called with the size of each file. The directory appears only when it is
+    complete. For `convert`, see `separate_ring_converter`.
     """
     draft = data_dir.with_name(data_dir.name + PART)
-    aside: Path | None = None
+    previous: Path | None = None
     try:
         shutil.rmtree(draft, ignore_errors=True)
         draft.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -309,33 +313,33 @@ def restore(
             # Copy rather than link, because the store continues to write to some files.
             shutil.copyfile(file, draft / file.name)
             sync(draft / file.name)
-            copied(file.stat().st_size)
-        if settle is not None:
-            settle(draft)
+            on_copied(file.stat().st_size)
+        if convert is not None:
+            convert(draft)
         elif not secret.exists():
             _write_secret((backup / SECRET).read_bytes(), secret)
             sync(secret)
         sync(draft)
         if data_dir.exists():
-            aside = _free_name(data_dir)
-            data_dir.rename(aside)
+            previous = _free_name(data_dir)
+            data_dir.rename(previous)
         draft.rename(data_dir)
         sync(data_dir.parent)
     except OSError as error:
         raise BackupError(f"cannot write {error.filename or draft}: {error.strerror}") from None
     except (ValueError, StoreError, ConfigError) as error:
         raise BackupError(str(error)) from None
-    return aside
+    return previous
 
 
 def _free_name(path: Path) -> Path:
     number = 1
-    while (found := path.with_name(f"{path.name}.before-{number}")).exists():
+    while (candidate := path.with_name(f"{path.name}.before-{number}")).exists():
         number += 1
-    return found
+    return candidate
 
 
-def settings_of(file: Path) -> Settings:
+def load_settings(file: Path) -> Settings:
     """Load a node's settings without creating a secret, which the backup may supply."""
     from dynamo.server.config import load
 

@@ -57,7 +57,7 @@ from dynamo.core.coordinator.requests import RETRY_AFTER_MS
 from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
 from dynamo.server.admission import MEASURED_MIN, Admission
-from dynamo.server.backup import Finish, Saver, no_backup
+from dynamo.server.backup import BackupRunner, Finish, no_backup
 from dynamo.server.config import Settings
 from dynamo.server.connection_limit import CLIENTS_SHARE, PEERS_SHARE, ConnectionLimit
 from dynamo.server.guard import Guard, sender_key
@@ -150,7 +150,7 @@ class Server:
         self._name = settings.name
         self._tag = settings.cluster.tag
         self._fd_callbacks = dict(watch or {})
-        self._backups = Saver(backup)
+        self._backups = BackupRunner(backup)
         self._timing = timing or RequestStats(settings.config.timeout_ms_max)
         self.hot_keys = HotKeys(random.Random(), monotonic_ms())
         self._stats = node.stats
@@ -320,8 +320,8 @@ class Server:
         self._timing.turns.add(sent_ms - now_ms)
         if sent_ms - now_ms > STEP_SLOW_MS:
             self._limited_log.log("slow event loop iteration", "slow", sent_ms, ms=sent_ms - now_ms)
-        if self._backups.answers:
-            self._replies.append(self._backups.answers.popleft())
+        if self._backups.responses:
+            self._replies.append(self._backups.responses.popleft())
         if self._replies:
             outbox += self._replies
             self._replies = []
@@ -450,7 +450,7 @@ class Server:
             if type(message) is m.Faults:
                 self._on_faults(client, message)
             elif type(message) is m.Backup:
-                self._backups.save(client, message.req, message.path)
+                self._backups.start(client, message.req, message.path)
             else:
                 inbox.append((client, message, sent_at_ms))
 

@@ -157,7 +157,7 @@ def _run(
         interval_ms=settings.interval_ms,
         monotonic=time.monotonic,
     )
-    for left in (backup.LEFT, backup.LEFT + UNFINISHED):  # they hold old tables
+    for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED):  # they hold old tables
         shutil.rmtree(settings.data_dir / left, ignore_errors=True)
     node = _make_node(settings, store)
     settings = replace(settings, config=node.config)

@@ -35,74 +35,78 @@ from dynamo.textfile import read_text
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # concurrent connection attempts
-ELSE = "; or create a new ring and move the data with `dynamo export` and `dynamo import`"
+ALTERNATIVE = "; or create a new ring and move the data with `dynamo export` and `dynamo import`"
 
 
-class Unfit(ValueError):
+class RestoreError(ValueError):
     """The data cannot be restored as the requested node. The message says what to do."""
 
 
-def derived(secret: RingSecret, *of: object) -> RingSecret:
+def derive_secret(secret: RingSecret, *of: object) -> RingSecret:
     """Derive the secret of a separate ring. The derivation is deterministic and one-way."""
     key = bytes.fromhex(secret.id + secret.secret)
     size = ID_BYTES + SECRET_BYTES
-    made = blake2b(msgspec.json.encode(of), key=key, digest_size=size, person=b"dynamo copy")
-    return RingSecret(made.hexdigest()[: 2 * ID_BYTES], made.hexdigest()[2 * ID_BYTES :])
+    digest = blake2b(msgspec.json.encode(of), key=key, digest_size=size, person=b"dynamo copy")
+    return RingSecret(digest.hexdigest()[: 2 * ID_BYTES], digest.hexdigest()[2 * ID_BYTES :])
 
 
-def read(path: Path) -> RingSecret | None:
-    """Read a secret file regardless of its mode. Returns None if it is missing. Raises Unfit."""
+def read_secret_file(path: Path) -> RingSecret | None:
+    """Read a secret file regardless of its mode. Returns None if it is missing. Raises
+    RestoreError.
+    """
     try:
         return read_ring_file(path, private=False) if path.exists() else None
     except SecretFileError as error:
-        raise Unfit(str(error)) from None
+        raise RestoreError(str(error)) from None
 
 
-def secret_of_copy(settings: Settings, ours: Path, theirs: Path, file: Path) -> RingSecret | None:
+def secret_of_copy(settings: Settings, target: Path, source: Path, file: Path) -> RingSecret | None:
     """The secret for restoring into a separate ring, or None for the original ring.
 
-    `ours` is the target node's secret file. `theirs` and `file` are the secret and configuration
-    files in the backup. Raises Unfit.
+    `target` is the target node's secret file. `source` and `file` are the secret and configuration
+    files in the backup. Raises RestoreError.
     """
-    before, now = read(theirs), read(ours)
+    before, now = read_secret_file(source), read_secret_file(target)
     if before is None:
-        raise Unfit(f"{theirs} is missing, so the ring of this backup cannot be identified")
+        raise RestoreError(f"{source} is missing, so the ring of this backup cannot be identified")
     if now == before:
         return None
     if (now is None or now.id == before.id) and not has_moved(settings, file):
         return None
-    made = derived(before, settings.cluster.name, sorted(_places(settings.members)))
+    derived = derive_secret(
+        before, settings.cluster.name, sorted(_member_addresses(settings.members))
+    )
     if now is not None:
-        if now != made:
-            _check_not_lived_in(settings)
+        if now != derived:
+            _check_ring_stopped(settings)
         return now
     if settings.key is not None:
-        raise Unfit(
-            f"there is no secret file {ours}, and it cannot be regenerated because client access "
+        raise RestoreError(
+            f"there is no secret file {target}, and it cannot be regenerated because client access "
             "keys depend on it: first copy it from another node of the new ring"
         )
-    return made
+    return derived
 
 
-def _check_not_lived_in(settings: Settings) -> None:
-    """Raise Unfit if another node of the ring is running, which suggests the wrong backup.
+def _check_ring_stopped(settings: Settings) -> None:
+    """Raise RestoreError if another node of the ring is running, which suggests the wrong backup.
 
     The restored data would otherwise be merged with the other nodes' data.
     """
     others = [member for member in settings.members if member.name != settings.name]
     with ThreadPoolExecutor(CONNECTS_MAX) as threads:
         running = [
-            x.name for x, runs in zip(others, threads.map(_runs, others), strict=True) if runs
+            x.name for x, runs in zip(others, threads.map(_is_running, others), strict=True) if runs
         ]
     if running:
-        raise Unfit(
+        raise RestoreError(
             "the backup is from another ring, and this ring has running nodes "
             f"({', '.join(running)}). Use a backup of this ring. To replace all its data instead, "
             "stop all nodes, restore each one, and then start them"
         )
 
 
-def _runs(member: Member) -> bool:
+def _is_running(member: Member) -> bool:
     try:
         socket.create_connection((member.host, member.client_port), CONNECT_S).close()
     except OSError:
@@ -115,7 +119,7 @@ def has_moved(settings: Settings, file: Path) -> bool:
     return _addresses(settings) != _addresses_in(file)
 
 
-def _places(members: Iterable[Member]) -> list[tuple[str, str, int, int]]:
+def _member_addresses(members: Iterable[Member]) -> list[tuple[str, str, int, int]]:
     return [member[:4] for member in members]
 
 
@@ -125,7 +129,7 @@ def _addresses(settings: Settings) -> list[Any]:
         settings.cluster.name,
         settings.client,
         settings.peer,
-        sorted(_places(settings.members)),
+        sorted(_member_addresses(settings.members)),
     ]
 
 
@@ -133,20 +137,20 @@ def _addresses_in(file: Path) -> list[Any]:
     """Like `_addresses`, but from the file alone: the files it refers to are not in the backup."""
     try:
         raw = tomllib.loads(read_text(file))
-        node, usual = raw.get("node", {}), NodeSection()
+        node, defaults = raw.get("node", {}), NodeSection()
         ours = [
-            parse_address(key, node.get(key, getattr(usual, key))) for key in ("client", "peer")
+            parse_address(key, node.get(key, getattr(defaults, key))) for key in ("client", "peer")
         ]
         members = []
         for entry in raw.get("members", []):
             client, peer = (parse_address(key, entry[key]) for key in ("client", "peer"))
             members.append((entry["name"], client.host, client.port, peer.port))
     except (OSError, ValueError, KeyError, ConfigError) as error:
-        raise Unfit(f"{file} is not a node configuration file: {error}") from None
+        raise RestoreError(f"{file} is not a node configuration file: {error}") from None
     return [raw.get("cluster", {}).get("name", "dynamo"), *ours, sorted(members)]
 
 
-class Shape(NamedTuple):
+class RingLayout(NamedTuple):
     """The ring parameters that the data of every node must match."""
 
     members: Sequence[Member]
@@ -154,14 +158,16 @@ class Shape(NamedTuple):
     n: int
 
 
-def shape_of(settings: Settings) -> Shape:
-    """The shape of the configured ring. Raises Unfit if the node has seeds instead of members."""
+def layout_of(settings: Settings) -> RingLayout:
+    """The layout of the configured ring. Raises RestoreError if the node has seeds instead of
+    members.
+    """
     if not settings.members:
-        raise Unfit(
+        raise RestoreError(
             "restoring into a separate ring needs its initial members: list all of them in "
-            f"[[members]] of each configuration file{ELSE}"
+            f"[[members]] of each configuration file{ALTERNATIVE}"
         )
-    return Shape(settings.members, settings.config.partitions, settings.config.n)
+    return RingLayout(settings.members, settings.config.partitions, settings.config.n)
 
 
 def weights(data: Path) -> dict[str, int]:
@@ -169,23 +175,23 @@ def weights(data: Path) -> dict[str, int]:
     return ring_clone.weights(look(data, RING)[1])
 
 
-def check(data: Path, me: str, shape: Shape) -> None:
-    """Raise Unfit unless the data can be used by node `me` in a ring of this shape."""
-    _changes(look(data, RING)[1], me, shape)
+def check(data: Path, me: str, layout: RingLayout) -> None:
+    """Raise RestoreError unless the data can be used by node `me` in a ring with this layout."""
+    _changes(look(data, RING)[1], me, layout)
 
 
-def rehome(data: Path, me: str, shape: Shape, relabel: Callable[[str], str]) -> None:
-    """Convert a copy of a node's data for the same node in another ring. Raises Unfit.
+def convert(data: Path, me: str, layout: RingLayout, relabel: Callable[[str], str]) -> None:
+    """Convert a copy of a node's data for the same node in another ring. Raises RestoreError.
 
     `relabel` maps the old ring's label (see `Settings`) to the new one.
     """
     cluster, rows = look(data, RING)
     forgotten = dict.fromkeys(ring_clone.DROPPED_META)
-    hand_over(data, relabel(cluster), me, {RING: _changes(rows, me, shape), META: forgotten})
+    hand_over(data, relabel(cluster), me, {RING: _changes(rows, me, layout), META: forgotten})
 
 
-def _changes(rows: dict[bytes, bytes], me: str, shape: Shape) -> dict[bytes, bytes | None]:
+def _changes(rows: dict[bytes, bytes], me: str, layout: RingLayout) -> dict[bytes, bytes | None]:
     try:
-        return ring_clone.detach(rows, me, *shape)
+        return ring_clone.detach(rows, me, *layout)
     except ring_clone.CloneMismatch as error:
-        raise Unfit(f"cannot restore into a separate ring: {error}{ELSE}") from None
+        raise RestoreError(f"cannot restore into a separate ring: {error}{ALTERNATIVE}") from None

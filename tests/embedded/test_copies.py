@@ -30,7 +30,7 @@ def ring(path: Path, **options: Any) -> Ring:
 
 
 def secret(path: Path) -> RingSecret | None:
-    return rehome.read(path / "cluster.secret")
+    return rehome.read_secret_file(path / "cluster.secret")
 
 
 def values(opened: Ring) -> list[Any]:

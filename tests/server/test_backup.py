@@ -121,6 +121,6 @@ def test_backup_and_restore_report_success_and_errors(
 def test_backup_without_its_note_file_is_incomplete(tmp_path: Path) -> None:
     (tmp_path / "n1" / "data").mkdir(parents=True)
     with pytest.raises(backups.BackupError, match="not a complete backup"):
-        backups.read_note(tmp_path / "n1")
-    (tmp_path / "n1" / backups.NOTE).write_text(json.dumps({"node": "n1"}))
-    assert backups.read_note(tmp_path / "n1") == {"node": "n1"}
+        backups.read_manifest(tmp_path / "n1")
+    (tmp_path / "n1" / backups.MANIFEST).write_text(json.dumps({"node": "n1"}))
+    assert backups.read_manifest(tmp_path / "n1") == {"node": "n1"}

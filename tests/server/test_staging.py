@@ -255,8 +255,8 @@ def test_ring_with_a_renewed_secret_is_recognized_as_the_original(
     shutil.copytree(saved / "ring", tmp_path / "ring", ignore=shutil.ignore_patterns("ring.run"))
     file = tmp_path / "ring" / "n1" / "node.toml"
     replace_ring_secret(tmp_path / "ring" / "cluster.secret", [])
-    settings = backups.settings_of(file)
-    assert backups.own_ring(saved / "n1", settings, file) is None
+    settings = backups.load_settings(file)
+    assert backups.separate_ring_converter(saved / "n1", settings, file) is None
 
 
 @pytest.mark.parametrize(
@@ -310,11 +310,11 @@ def test_derived_secret_depends_on_every_input_and_is_hidden_from_repr() -> None
     secret = RingSecret("ab" * 8, "cd" * 32)
     assert "cd" not in repr(secret)
     made = [
-        rehome.derived(secret, "a", 1),
-        rehome.derived(secret, "a", 2),
-        rehome.derived(secret, "b", 1),
+        rehome.derive_secret(secret, "a", 1),
+        rehome.derive_secret(secret, "a", 2),
+        rehome.derive_secret(secret, "b", 1),
         secret,
     ]
     assert len(set(made)) == 4
-    assert rehome.derived(secret, "a", 1) == made[0]
+    assert rehome.derive_secret(secret, "a", 1) == made[0]
     assert [len(part) for part in made[0]] == [16, 64]

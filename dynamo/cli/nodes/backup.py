@@ -106,11 +106,11 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     from dynamo.server import backup as backups
 
     try:
-        settings = backups.settings_of(config)
-        note = backups.read_note(backup)
-        secret = backups.secret_of(config)
+        settings = backups.load_settings(config)
+        note = backups.read_manifest(backup)
+        secret = backups.secret_path(config)
         backups.check(backup, note, settings)
-        settle = backups.own_ring(backup, settings, config)
+        settle = backups.separate_ring_converter(backup, settings, config)
         _check_stopped(settings, config)
         aside = None
         if not dry_run:
