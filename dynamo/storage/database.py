@@ -20,7 +20,7 @@ from rocksdict import (
     Rdict,
 )
 
-from dynamo.storage.repair.bit_flips import set_log_right
+from dynamo.storage.repair.bit_flips import repair_log
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
 # memtables and the block cache, 128 MiB. A flush stalls concurrent commits for a few ms. In four
@@ -142,7 +142,7 @@ def view(path: Path, instead: Mapping[str, Path] | None = None) -> Iterator[Rdic
             for file in path.glob("MANIFEST-*"):
                 Path(folder, file.name).unlink()
                 shutil.copyfile(file, Path(folder, file.name))
-                set_log_right(Path(folder, file.name))
+                repair_log(Path(folder, file.name))
             database = connect(Path(folder), UP_TO_FAULT, AccessType.read_only())
         try:
             yield database

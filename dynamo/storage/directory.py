@@ -37,8 +37,8 @@ from dynamo.storage.contract import (
 from dynamo.storage.database import PAST_FAULTS, TORN_END, UP_TO_FAULT, connect, is_free
 from dynamo.storage.losses import Losses
 from dynamo.storage.repair import manifest
-from dynamo.storage.repair.bit_flips import set_log_right
-from dynamo.storage.repair.blocks import BLOCKS_MAX, Gap, set_right
+from dynamo.storage.repair.bit_flips import repair_log
+from dynamo.storage.repair.blocks import BLOCKS_MAX, Gap, fix_bit_flips
 from dynamo.storage.synced import sync
 
 log = logging.getLogger("dynamo.storage")
@@ -56,7 +56,9 @@ _OF_ENVIRONMENT = (
 
 
 class Opened(NamedTuple):
-    """An open database, and recovery losses that are not yet recorded (`manifest.settle`)."""
+    """An open database, and recovery losses that are not yet recorded
+    (`manifest.clear_loss_marker`).
+    """
 
     database: Rdict
     log_was_cut: bool  # acknowledged writes may be missing
@@ -76,19 +78,19 @@ def open_database(path: Path, log_may_end: bool) -> Opened:
 
 
 def _recover(path: Path, log_may_end: bool) -> Opened:
-    why = manifest.reason(path)
+    why = manifest.repair_reason(path)
     database = None
     if not why:
         for log_file in sorted(path.glob("*.log"))[-1:]:
             if log_file.stat().st_size and is_free(path):
-                set_log_right(log_file, last_only=True)
+                repair_log(log_file, last_only=True)
         database, why = _open_as_it_is(path)
         if database is None:
             mode = UP_TO_FAULT if log_may_end else PAST_FAULTS
             database = _open_without_faults(path, mode, why)
     if database is None:
         database = _repair(path, why)
-    lacks = manifest.given_up(path)
+    lacks = manifest.recorded_losses(path)
     return Opened(database, bool(lacks), "tables" in lacks)
 
 
@@ -100,17 +102,17 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
                 database = connect(path, TORN_END)
             except Exception as error:
                 why = str(error)
-                if not manifest.is_damage(why):
+                if not manifest.is_corruption(why):
                     raise opening_error(path, why) from error
             else:
-                left = manifest.forgotten(held, database)
+                left = manifest.unlisted_tables(held, database)
                 if not left:
                     return database, ""
                 database.close()
-                manifest.put_back(path, left)
+                manifest.restore_tables(path, left)
                 return _repair(path, "the manifest does not list the latest tables"), ""
         try:
-            if not set_right(path, why):
+            if not fix_bit_flips(path, why):
                 break
         except OSError as error:
             raise opening_error(path, f"{why}; {error}") from error
@@ -120,7 +122,7 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
 def open_again(path: Path) -> Rdict:
     """Reopen a database that was just closed. Raises StoreError if recovery lost data."""
     database, why = _open_as_it_is(path)
-    if database is not None and not manifest.given_up(path):
+    if database is not None and not manifest.recorded_losses(path):
         return database
     if database is not None:
         database.close()
@@ -141,13 +143,13 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
     """Open the database without the log's unreadable records, and keep the log for inspection."""
     kept = []
     try:
-        manifest.give_up(path, "log")
+        manifest.record_loss(path, "log")
         for log_file in path.glob("*.log"):
-            kept.append(manifest.keep(path, log_file, "link"))
+            kept.append(manifest.quarantine(path, log_file, "link"))
             if mode is PAST_FAULTS:
                 draft = path / f"{log_file.name}.part"
                 shutil.copyfile(log_file, draft)
-                set_log_right(draft, leave_out=True)
+                repair_log(draft, skip_corrupt=True)
                 draft.replace(log_file)
     except OSError as error:
         raise StoreError(

@@ -13,11 +13,11 @@ from pathlib import Path
 from rocksdict import Rdict
 
 from dynamo.core.base import spaces
-from dynamo.storage.repair.blocks import Gap, Unmendable, damaged_table, mend
+from dynamo.storage.repair.blocks import Gap, Unrepairable, corrupt_table, repair_table
 from dynamo.storage.synced import write_synced
 
-NOTE = "lost.json"
-MENDED_MAX = 100  # tables repaired per run; beyond that, the disk is failing and needs an operator
+LOSSES_FILE = "lost.json"
+REPAIRS_MAX = 100  # tables repaired per run; beyond that, the disk is failing and needs an operator
 
 Range = tuple[int, bytes, bytes | None]  # space, and start <= key < end in it
 
@@ -25,14 +25,14 @@ Range = tuple[int, bytes, bytes | None]  # space, and start <= key < end in it
 class Losses:
     """The lost ranges that the core has not yet acknowledged with a commit."""
 
-    __slots__ = ("_mended", "_path", "gaps")
+    __slots__ = ("_path", "_repairs", "gaps")
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._mended = 0
+        self._repairs = 0
         self.gaps: list[Gap] = []
         try:
-            for start, end, stale in json.loads((path / NOTE).read_bytes()):
+            for start, end, stale in json.loads((path / LOSSES_FILE).read_bytes()):
                 keys = [bytes.fromhex(key) for key in stale]
                 self.gaps.append(Gap(bytes.fromhex(start), bytes.fromhex(end), keys))
         except FileNotFoundError:
@@ -43,13 +43,13 @@ class Losses:
     def prepare(self, database: Rdict, why: str, near: bytes) -> tuple[str, Gap | None]:
         """Repair a copy of the table named in an error, and record any lost range.
 
-        Returns the table's name and that range. Raises Unmendable or an I/O error.
+        Returns the table's name and that range. Raises Unrepairable or an I/O error.
         """
-        table = damaged_table(why)
-        if not table or self._mended >= MENDED_MAX:
-            raise Unmendable(why)
-        self._mended += 1
-        gap = mend(self._path, database, why, near)
+        table = corrupt_table(why)
+        if not table or self._repairs >= REPAIRS_MAX:
+            raise Unrepairable(why)
+        self._repairs += 1
+        gap = repair_table(self._path, database, why, near)
         if gap is not None:
             self.add(gap)
         return table, gap
@@ -57,15 +57,15 @@ class Losses:
     def add(self, gap: Gap) -> None:
         """Record a lost range. Call this before installing the repaired table."""
         self.gaps.append(gap)
-        told = [
+        entries = [
             [gap.start.hex(), gap.end.hex(), [key.hex() for key in gap.stale]] for gap in self.gaps
         ]
-        write_synced(self._path / NOTE, json.dumps(told))
+        write_synced(self._path / LOSSES_FILE, json.dumps(entries))
 
-    def settle(self) -> None:
+    def clear(self) -> None:
         """Forget the ranges, once the core's reaction to them is on disk."""
         self.gaps.clear()
-        (self._path / NOTE).unlink(missing_ok=True)
+        (self._path / LOSSES_FILE).unlink(missing_ok=True)
 
 
 def ranges(gap: Gap) -> Iterator[Range]:

@@ -22,13 +22,13 @@ from dynamo.storage.directory import open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
 from dynamo.storage.repair.blocks import (
     Gap,
-    Unmendable,
+    Unrepairable,
     copy_readable,
-    damaged_table,
-    mend,
-    put_in_place,
+    corrupt_table,
+    install_repaired,
+    repair_table,
 )
-from dynamo.storage.repair.manifest import ask_for
+from dynamo.storage.repair.manifest import request_repair
 from dynamo.storage.rocks import (
     _IDENTITY,
     _PREFIX,
@@ -251,22 +251,22 @@ class SalvageReader:
 
     def _mend(self, why: str, near: bytes) -> None:
         """Drop the unreadable part of a table, in the draft."""
-        table = damaged_table(why)
+        table = corrupt_table(why)
         try:
             if not table:
-                raise Unmendable(why)
+                raise Unrepairable(why)
             about = next(t for t in self._database.live_files() if t["name"].endswith(table))
-            gap = mend(self._draft, self._database, why, near)
-        except Unmendable as error:
+            gap = repair_table(self._draft, self._database, why, near)
+        except Unrepairable as error:
             if self._repairs == _REPAIRS_MAX:
                 raise StoreError(str(error)) from None
             self._repairs += 1
             self._detach()
-            ask_for(self._draft, str(error))
+            request_repair(self._draft, str(error))
             self._mend_as_a_whole()
             return
         self._detach()
-        put_in_place(self._draft, table)
+        install_repaired(self._draft, table)
         self._attach()
         if gap is not None:
             self._entries[table] = about["num_entries"] - about["num_deletions"]

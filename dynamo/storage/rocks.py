@@ -50,8 +50,8 @@ from dynamo.storage.contract import (
 from dynamo.storage.database import can_compact, disk_bytes, disk_of
 from dynamo.storage.directory import Opened, open_again, open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
-from dynamo.storage.repair.blocks import Gap, Unmendable, damaged_table, put_in_place
-from dynamo.storage.repair.manifest import ask_for, settle
+from dynamo.storage.repair.blocks import Gap, Unrepairable, corrupt_table, install_repaired
+from dynamo.storage.repair.manifest import clear_loss_marker, request_repair
 from dynamo.storage.runs import Run, log_may_end
 
 # The directory format. Raise it when older releases must not open what newer ones wrote.
@@ -153,7 +153,7 @@ class RocksStore:
             own[_IDENTITY] = identity_row(cluster, node, grouped)
         self._persist("a write", lambda: self._db.write(_batch_of(own), self._synced))
         run.begin()
-        settle(self._path)
+        clear_loss_marker(self._path)
 
     def _claim(self, cluster: str, node: str) -> bool:
         """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
@@ -353,7 +353,7 @@ class RocksStore:
         told, self._told = self._told, False
         self._persist("a commit", lambda: self._write(sync or self._is_due()))
         if told and not self._told and not self._lagging:
-            self._losses.settle()
+            self._losses.clear()
         elif told:
             self._told = True  # the core's response to some losses is not durable yet
 
@@ -500,12 +500,12 @@ class RocksStore:
         try:
             table, gap = self._losses.prepare(self._db, why, near)
             self._detach()
-            put_in_place(self._path, table)
+            install_repaired(self._path, table)
             self._attach(open_again(self._path))
-        except Unmendable as error:
+        except Unrepairable as error:
             also = str(error)
-            if damaged_table(why):
-                ask_for(self._path, why)
+            if corrupt_table(why):
+                request_repair(self._path, why)
         except Exception as error:
             also = str(error) or repr(error)
         if also:

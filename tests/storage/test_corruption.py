@@ -377,7 +377,7 @@ class Trial(Ring):
         if self.outcome == "undetected":
             if node.stats["records_corrupt"] or node.stats["ranges_lost"]:
                 self.outcome = "healed"
-            elif (self.path / manifest.DAMAGED).exists():
+            elif (self.path / manifest.QUARANTINE_DIR).exists():
                 self.outcome = "corrected"
         for name in self.names:
             for key, value in self.truth.items():

@@ -19,8 +19,8 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.storage import StoreFailed, database, rocks, runs
-from dynamo.storage.losses import NOTE
-from dynamo.storage.repair.bit_flips import flipped_bit, set_log_right
+from dynamo.storage.losses import LOSSES_FILE
+from dynamo.storage.repair.bit_flips import flipped_bit, repair_log
 from dynamo.storage.repair.blocks import DRAFT
 from dynamo.storage.rocks import RocksStore
 from tests.support.damaged_store import KEYS, Rows, blot, flip, judge, open_it, tables, use
@@ -92,7 +92,7 @@ def test_flipped_bit_anywhere_in_a_log_is_corrected(tmp_path: Path) -> None:
     for _ in range(20):
         copy.write_bytes(content)
         flip(copy, rng.randrange(len(content)), 1 << rng.randrange(8))
-        assert set_log_right(copy) == 1
+        assert repair_log(copy) == 1
         assert copy.read_bytes() == content
 
 
@@ -140,7 +140,7 @@ def test_loss_is_reported_again_until_the_next_commit(rows: Rows, tmp_path: Path
     assert judge(rows, store, again) == missing
     store.put(OBJECTS, b"new", b"1")
     store.commit()
-    assert not (path / NOTE).exists()
+    assert not (path / LOSSES_FILE).exists()
     store.close()
 
 
@@ -262,7 +262,7 @@ def test_crash_during_table_repair_loses_no_further_rows(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("dynamo.storage.rocks.put_in_place", dies)
+        patch.setattr("dynamo.storage.rocks.install_repaired", dies)
         store, losses = open_it(path)
         with pytest.raises(KeyboardInterrupt):
             list(store.scan(OBJECTS))

@@ -39,33 +39,35 @@ def flipped_bit(stored: int, computed: int, size: int) -> tuple[int, int] | None
     return None
 
 
-def set_log_right(file: Path, last_only: bool = False, leave_out: bool = False) -> int:
+def repair_log(file: Path, last_only: bool = False, skip_corrupt: bool = False) -> int:
     """Correct up to one flipped bit per log record, and return the number corrected.
 
     `last_only` checks only the last block, where RocksDB mistakes corruption for a torn write.
-    `leave_out` makes RocksDB skip just a corrupt record rather than the rest of its block.
+    `skip_corrupt` makes RocksDB skip just a corrupt record rather than the rest of its block.
     """
     data = bytearray(file.read_bytes())
-    found = 0
+    corrected = 0
     at = (len(data) - 1) // _BLOCK * _BLOCK if last_only and data else 0
     while at + _HEAD.size <= len(data):
         end = min(at // _BLOCK * _BLOCK + _BLOCK, len(data))
         if at + _HEAD.size > end or not any(data[at : at + _HEAD.size]):
             at = at // _BLOCK * _BLOCK + _BLOCK  # the rest of the block is not used
             continue
-        if not _is_right(data, at, end):
-            if not _set_right(data, at, end) and not (leave_out and _pass_over(data, at, end)):
+        if not _is_intact(data, at, end):
+            if not _fix_bit_flip(data, at, end) and not (
+                skip_corrupt and _mark_skipped(data, at, end)
+            ):
                 at = at // _BLOCK * _BLOCK + _BLOCK
                 continue
-            found += 1
+            corrected += 1
         at += _HEAD.size + _HEAD.unpack_from(data, at)[1]
-    if found:
+    if corrected:
         with file.open("r+b") as old:
             old.write(data)
-    return found
+    return corrected
 
 
-def is_cut(file: Path) -> bool:
+def is_truncated(file: Path) -> bool:
     """Whether a log is empty or ends in the middle of a record."""
     data = bytearray(file.read_bytes())
     at = 0
@@ -80,7 +82,7 @@ def is_cut(file: Path) -> bool:
     return at > len(data) or not data
 
 
-def _is_right(data: bytearray, at: int, end: int) -> bool:
+def _is_intact(data: bytearray, at: int, end: int) -> bool:
     stored, size, _ = _HEAD.unpack_from(data, at)
     content = at + _HEAD.size
     return content + size <= end and masked(crc32c(data[content - 1 : content + size])) == int(
@@ -88,7 +90,7 @@ def _is_right(data: bytearray, at: int, end: int) -> bool:
     )
 
 
-def _set_right(data: bytearray, at: int, end: int) -> bool:
+def _fix_bit_flip(data: bytearray, at: int, end: int) -> bool:
     """Correct one flipped bit anywhere in a record, and return whether that succeeded."""
     stored, size, _ = _HEAD.unpack_from(data, at)
     content = at + _HEAD.size
@@ -104,20 +106,22 @@ def _set_right(data: bytearray, at: int, end: int) -> bool:
             return True
     for bit in range(16):
         struct.pack_into("<H", data, at + 4, size ^ 1 << bit)
-        if _is_right(data, at, end):
+        if _is_intact(data, at, end):
             return True
     struct.pack_into("<H", data, at + 4, size)
     return False
 
 
-def _pass_over(data: bytearray, at: int, end: int) -> bool:
+def _mark_skipped(data: bytearray, at: int, end: int) -> bool:
     """Mark a record so that readers skip it, provided that its size is intact."""
     size = _HEAD.unpack_from(data, at)[1]
-    behind = at + _HEAD.size + size
-    if behind > end or (behind + _HEAD.size <= end and not _is_right(data, behind, end)):
+    record_end = at + _HEAD.size + size
+    if record_end > end or (
+        record_end + _HEAD.size <= end and not _is_intact(data, record_end, end)
+    ):
         return False
     data[at + 6] = _IGNORED
-    struct.pack_into("<I", data, at, masked(crc32c(data[at + 6 : behind])))
+    struct.pack_into("<I", data, at, masked(crc32c(data[at + 6 : record_end])))
     return True
 
 

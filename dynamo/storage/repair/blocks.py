@@ -26,9 +26,9 @@ from typing import BinaryIO, NamedTuple
 from rocksdict import Rdict
 
 from dynamo.storage.database import view
-from dynamo.storage.repair.bit_flips import flipped_bit, masked, set_log_right
+from dynamo.storage.repair.bit_flips import flipped_bit, masked, repair_log
 from dynamo.storage.repair.index import varint
-from dynamo.storage.repair.manifest import keep
+from dynamo.storage.repair.manifest import quarantine
 
 BLOCKS_MAX = 64  # blocks dropped from one table at once; beyond that, the disk is failing
 DRAFT = "mended.part"
@@ -44,11 +44,11 @@ _BLOCK = re.compile(
 _CRC32C = 1  # the checksum type number in that message
 
 
-class Unmendable(Exception):
+class Unrepairable(Exception):
     """The corruption is not in a data block, or the repaired copy is also unreadable."""
 
 
-class Block(NamedTuple):
+class ChecksumMismatch(NamedTuple):
     """The details of a checksum mismatch reported by RocksDB."""
 
     table: str
@@ -78,38 +78,38 @@ class Gap(NamedTuple):
     stale: list[bytes]
 
 
-def damaged_table(error: str) -> str:
+def corrupt_table(error: str) -> str:
     """The name of the unreadable table in an error, or "" for any other error."""
-    found = _TABLE.search(error)
-    return "" if found is None else found[1]
+    match = _TABLE.search(error)
+    return "" if match is None else match[1]
 
 
-def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
+def repair_table(path: Path, database: Rdict, error: str, near: bytes) -> Gap | None:
     """Write a repaired copy of the table named in an error to DRAFT.
 
     Blocks with more than one flipped bit are dropped, and the lost range is returned. `near` is the
     key at which the failed read started, or b"" if unknown. Only blocks adjacent to the first
-    corrupt one are checked. Raises Unmendable or an I/O error.
+    corrupt one are checked. Raises Unrepairable or an I/O error.
     """
-    table = damaged_table(told)
-    about = next((t for t in database.live_files() if t["name"].endswith(table)), None)
-    if about is None:
-        raise Unmendable(f"{table} is not a table of this store")
-    low, high = bytes(about["start_key"]), bytes(about["end_key"]) + b"\0"
+    table = corrupt_table(error)
+    metadata = next((t for t in database.live_files() if t["name"].endswith(table)), None)
+    if metadata is None:
+        raise Unrepairable(f"{table} is not a table of this store")
+    low, high = bytes(metadata["start_key"]), bytes(metadata["end_key"]) + b"\0"
     draft = path / DRAFT
     copy_readable(path / table, draft)
-    block = _block(told)
-    if block is not None and _set_right(draft, block):
+    block = _parse_mismatch(error)
+    if block is not None and _fix_bit_flip(draft, block):
         return None  # no search would reach the block if its rows are in a deleted range
     first, last = high, low  # bounds of the lost range
     start, end = max(near, low), high
-    found = False
+    saw_corruption = False
     for _ in range(BLOCKS_MAX):
         with view(path, {table: draft}) as rows:
             at, why = _first_failure(rows, start, end)
             if not why:
-                if not found:
-                    raise Unmendable("all rows of the table can be read")
+                if not saw_corruption:
+                    raise Unrepairable("all rows of the table can be read")
                 if first >= last:
                     return None
                 stale = [key for key in _keys(rows, first, last) if not _can_get(database, key)]
@@ -119,29 +119,29 @@ def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
             # Take the last of several adjacent corrupt blocks. `key` sorts after all earlier
             # blocks, whatever they contain. A key deleted there would not show at the other edge.
             why = _first_failure(rows, key, key)[1]
-            block = _block(why)
+            block = _parse_mismatch(why)
             if block is None or block.table != table:
-                raise Unmendable(why)
-        found = True
-        if not _set_right(draft, block):
+                raise Unrepairable(why)
+        saw_corruption = True
+        if not _fix_bit_flip(draft, block):
             first, last = min(first, start), max(last, end)
-            _blank(path, draft, block, key)
-    raise Unmendable(f"more than {BLOCKS_MAX} blocks of {table} cannot be read")
+            _clear_block(path, draft, block, key)
+    raise Unrepairable(f"more than {BLOCKS_MAX} blocks of {table} cannot be read")
 
 
-def set_right(path: Path, why: str) -> bool:
+def fix_bit_flips(path: Path, why: str) -> bool:
     """Correct flipped bits that prevent a database from opening."""
-    block = _block(why)
+    block = _parse_mismatch(why)
     if block is None:
-        return sum(map(set_log_right, (*path.glob("*.log"), *path.glob("MANIFEST-*")))) > 0
+        return sum(map(repair_log, (*path.glob("*.log"), *path.glob("MANIFEST-*")))) > 0
     copy_readable(path / block.table, path / DRAFT)
-    if not _set_right(path / DRAFT, block):
+    if not _fix_bit_flip(path / DRAFT, block):
         return False
-    put_in_place(path, block.table)
+    install_repaired(path, block.table)
     return True
 
 
-def put_in_place(path: Path, table: str) -> None:
+def install_repaired(path: Path, table: str) -> None:
     """Replace a table of a closed database with its repaired copy, and keep the original."""
     old = path / f"{table}.bad"
     old.unlink(missing_ok=True)
@@ -150,7 +150,7 @@ def put_in_place(path: Path, table: str) -> None:
     except OSError:  # a file system without links
         shutil.copyfile(path / table, old)
     (path / DRAFT).replace(path / table)
-    keep(path, old)
+    quarantine(path, old)
 
 
 def copy_readable(source: Path, target: Path) -> None:
@@ -217,39 +217,41 @@ def _edge(database: Rdict, bad: bytes, good: bytes) -> tuple[bytes, bytes]:
     def number(key: bytes) -> int:
         return int.from_bytes(key[:width].ljust(width, b"\0"), "big")
 
-    worse, better = number(bad), number(good)
-    behind = worse.to_bytes(width, "big")
+    failing, readable = number(bad), number(good)
+    behind = failing.to_bytes(width, "big")
     if behind > bad and not _fails(database, behind):  # it is the last key of its block
-        if better > worse:
+        if readable > failing:
             return behind, bad
-        worse -= 1
-    while abs(better - worse) > 1:
-        middle = (better + worse) // 2
+        failing -= 1
+    while abs(readable - failing) > 1:
+        middle = (readable + failing) // 2
         if _fails(database, middle.to_bytes(width, "big")):
-            worse = middle
+            failing = middle
         else:
-            better = middle
-    return better.to_bytes(width, "big"), worse.to_bytes(width, "big")
+            readable = middle
+    return readable.to_bytes(width, "big"), failing.to_bytes(width, "big")
 
 
 # --- replacing the block --------------------------------------------------------------------------
 
 
-def _block(error: str) -> Block | None:
-    found = _BLOCK.search(error)
-    if found is None:
+def _parse_mismatch(error: str) -> ChecksumMismatch | None:
+    match = _BLOCK.search(error)
+    if match is None:
         return None
-    stored, computed, kind, table, offset, size = found.groups()
-    return Block(table, int(offset), int(size), int(kind), int(stored), int(computed))
+    stored, computed, kind, table, offset, size = match.groups()
+    return ChecksumMismatch(table, int(offset), int(size), int(kind), int(stored), int(computed))
 
 
-def _set_right(table: Path, block: Block) -> bool:
+def _fix_bit_flip(table: Path, block: ChecksumMismatch) -> bool:
     """Correct a block that has exactly one flipped bit, and return whether it did."""
     if block.type != _CRC32C:
         return False
     with table.open("r+b") as file:
         if block.off_by.bit_count() == 1 or (-block.off_by & 0xFFFF_FFFF).bit_count() == 1:
-            _add(file, block.offset + block.size + 1, block.off_by)  # it was in the checksum
+            _adjust_checksum(
+                file, block.offset + block.size + 1, block.off_by
+            )  # it was in the checksum
             return True
         flipped = flipped_bit(block.stored, block.computed, block.size + 1)
         if flipped is None:
@@ -263,7 +265,7 @@ def _set_right(table: Path, block: Block) -> bool:
     return True
 
 
-def _add(file: BinaryIO, at: int, off_by: int) -> None:
+def _adjust_checksum(file: BinaryIO, at: int, off_by: int) -> None:
     """Correct a checksum."""
     file.seek(at)
     (stored,) = struct.unpack("<I", file.read(4))
@@ -271,21 +273,21 @@ def _add(file: BinaryIO, at: int, off_by: int) -> None:
     file.write(struct.pack("<I", (stored + off_by) & 0xFFFF_FFFF))
 
 
-def _blank(path: Path, draft: Path, block: Block, key: bytes) -> None:
+def _clear_block(path: Path, draft: Path, block: ChecksumMismatch, key: bytes) -> None:
     """Replace a corrupt block with one that has no rows."""
     with draft.open("r+b") as file:
         file.seek(block.offset)
-        file.write(_without_rows(key, block.size) + bytes(5))
+        file.write(_empty_block(key, block.size) + bytes(5))
         file.flush()
         with view(path, {block.table: draft}) as rows:
-            told = _first_failure(rows, key, key)[1]
-        wanted = _block(told)
+            error = _first_failure(rows, key, key)[1]
+        wanted = _parse_mismatch(error)
         if wanted is None or wanted[:3] != block[:3]:
-            raise Unmendable(told or "the block holds no rows")
-        _add(file, block.offset + block.size + 1, wanted.off_by)
+            raise Unrepairable(error or "the block holds no rows")
+        _adjust_checksum(file, block.offset + block.size + 1, wanted.off_by)
 
 
-def _without_rows(key: bytes, size: int) -> bytes:
+def _empty_block(key: bytes, size: int) -> bytes:
     """Build a block of exactly this size whose only entry deletes `key` at sequence 0."""
     named = key + bytes(8)
     head = b"\0" + varint(len(named))
@@ -293,4 +295,4 @@ def _without_rows(key: bytes, size: int) -> bytes:
         spare = size - len(head) - width - len(named) - 8
         if spare >= 0 and len(varint(spare)) == width:
             return head + varint(spare) + named + bytes(spare) + struct.pack("<II", 0, 1)
-    raise Unmendable(f"a block of {size} bytes is too small for a key of {len(key)}")
+    raise Unrepairable(f"a block of {size} bytes is too small for a key of {len(key)}")

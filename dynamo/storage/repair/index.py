@@ -74,7 +74,7 @@ def reindex(source: Path, target: Path) -> bytes | None:
         return last
     with target.open("wb") as file:
         file.write(memoryview(data)[:end])
-        about = [
+        properties = [
             (b"rocksdb.column.family.id", varint(0)),
             (b"rocksdb.column.family.name", b"default"),
             (b"rocksdb.comparator", b"leveldb.BytewiseComparator"),
@@ -84,7 +84,7 @@ def reindex(source: Path, target: Path) -> bytes | None:
             (b"rocksdb.raw.key.size", varint(end)),  # these two feed averages, so not 0
             (b"rocksdb.raw.value.size", varint(end)),
         ]
-        named = [(b"rocksdb.properties", _append(file, about))]
+        named = [(b"rocksdb.properties", _append(file, properties))]
         where = _append(file, named) + _append(file, handles)
         file.write(b"\0" + where.ljust(_FOOTER - 13, b"\0"))
         file.write(struct.pack("<IQ", _VERSION, _MAGIC))
@@ -111,21 +111,23 @@ def _blocks(data: bytearray) -> Iterator[_Block]:
     at, before = 0, b""
     number = _number_of_table(data)
     while at < len(data):
-        found = _block_at(data, at, before)
-        if found is None or (number is not None and _added(data, found) != _sum(number, at)):
+        block = _block_at(data, at, before)
+        if block is None or (
+            number is not None and _stored_addend(data, block) != _addend_at(number, at)
+        ):
             if number is None:
                 return
-            if found is not None:
-                end = found.at + found.size + _TRAILER
-                found = _set_right(data, at, end, before, number)
-        if found is None:
+            if block is not None:
+                end = block.at + block.size + _TRAILER
+                block = _fix_bit_flip(data, at, end, before, number)
+        if block is None:
             assert number is not None
-            behind = _next_block(data, at, before, number)
-            if behind is None:
+            following = _next_block(data, at, before, number)
+            if following is None:
                 return
-            found = _set_right(data, at, behind.at, before, number) or behind
-        yield found
-        at, before = found.at + found.size + _TRAILER, found.last[:-_SEQUENCE]
+            block = _fix_bit_flip(data, at, following.at, before, number) or following
+        yield block
+        at, before = block.at + block.size + _TRAILER, block.last[:-_SEQUENCE]
 
 
 def _block_at(data: Buffer, at: int, before: bytes) -> _Block | None:
@@ -139,14 +141,14 @@ def _block_at(data: Buffer, at: int, before: bytes) -> _Block | None:
     return None
 
 
-def _added(data: bytearray, block: _Block) -> int:
+def _stored_addend(data: bytearray, block: _Block) -> int:
     """Return the value that was added to a block's checksum."""
     end = block.at + block.size
     (stored,) = struct.unpack_from("<I", data, end + 1)
     return int(stored) - masked(crc32c(data[block.at : end + 1])) & _WORD
 
 
-def _sum(number: int, at: int) -> int:
+def _addend_at(number: int, at: int) -> int:
     """Return the checksum addend at an offset, for a table with this number (0 for none)."""
     return number ^ (at & _WORD) + (at >> 32) if number else 0
 
@@ -161,8 +163,10 @@ def _number_of_table(data: bytearray) -> int | None:
         first = _block_at(data, at, b"")
         second = first and _block_at(data, at + first.size + _TRAILER, first.last[:-_SEQUENCE])
         if first and second:
-            added = [_added(data, block) for block in (first, second)]
-            numbers = [_sum(x, block.at) for x, block in zip(added, (first, second), strict=True)]
+            added = [_stored_addend(data, block) for block in (first, second)]
+            numbers = [
+                _addend_at(x, block.at) for x, block in zip(added, (first, second), strict=True)
+            ]
             if not any(added):
                 return 0
             if numbers[0] == numbers[1]:
@@ -177,29 +181,31 @@ def _number_of_table(data: bytearray) -> int | None:
 def _next_block(data: bytearray, at: int, before: bytes, number: int) -> _Block | None:
     """Return the first intact block after an offset."""
     for start in range(at + 1, min(len(data), at + _GAP_MAX)):
-        found = _block_at(data, start, before)
-        if found is not None and _added(data, found) == _sum(number, start):
-            return found
+        block = _block_at(data, start, before)
+        if block is not None and _stored_addend(data, block) == _addend_at(number, start):
+            return block
     return None
 
 
-def _set_right(data: bytearray, at: int, behind: int, before: bytes, number: int) -> _Block | None:
+def _fix_bit_flip(
+    data: bytearray, at: int, behind: int, before: bytes, number: int
+) -> _Block | None:
     """Correct and return the block between two offsets, if it has a single flipped bit."""
     end = behind - _TRAILER
     if end <= at:
         return None
     (stored,) = struct.unpack_from("<I", data, end + 1)
-    wanted = unmasked((stored - _sum(number, at)) & _WORD)
+    wanted = unmasked((stored - _addend_at(number, at)) & _WORD)
     flipped = flipped_bit(wanted, crc32c(data[at : end + 1]), end + 1 - at)
     if flipped is None:
         return None
     offset, mask = flipped
     data[at + offset] ^= mask
-    found = _block_at(data, at, before)
-    return found if found is not None and found.size == end - at else None
+    block = _block_at(data, at, before)
+    return block if block is not None and block.size == end - at else None
 
 
-def _number(data: Buffer, at: int) -> tuple[int, int]:
+def _read_varint(data: Buffer, at: int) -> tuple[int, int]:
     """Decode a `varint`, and return it with its end offset."""
     number = shift = 0
     while True:
@@ -226,9 +232,9 @@ def _plain(data: Buffer, at: int) -> tuple[bytes, int, int]:
     """Return an uncompressed block's last key, entry count and end offset."""
     key, count = b"", 0
     while data[at : at + 2] != b"\0\0":  # keys are never empty, so two zeros start the restarts
-        shared, at = _number(data, at)
-        own, at = _number(data, at)
-        value, at = _number(data, at)
+        shared, at = _read_varint(data, at)
+        own, at = _read_varint(data, at)
+        value, at = _read_varint(data, at)
         if shared > len(key) or shared + own <= _SEQUENCE:
             raise _NoBlock
         key = key[:shared] + bytes(data[at : at + own])
@@ -245,7 +251,7 @@ def _plain(data: Buffer, at: int) -> tuple[bytes, int, int]:
 
 def _compressed(data: Buffer, at: int) -> tuple[bytes, int, int]:
     """Like `_plain`, for an LZ4 block, which starts with its uncompressed size."""
-    size, at = _number(data, at)
+    size, at = _read_varint(data, at)
     if not 0 < size < 1 << 30:
         raise _NoBlock
     out = bytearray()

@@ -21,26 +21,26 @@ from pathlib import Path
 from rocksdict import Rdict
 
 from dynamo.storage.database import tuned
-from dynamo.storage.repair.bit_flips import is_cut
+from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.index import reindex
 from dynamo.storage.synced import write_synced
 
-DAMAGED = "damaged"  # directory in which corrupt files are kept for inspection
-KEPT_MAX = 16  # files in that directory
-GIVEN_UP = "given-up"  # file that lists discarded data, until the store has recorded the loss
+QUARANTINE_DIR = "damaged"  # directory in which corrupt files are kept for inspection
+QUARANTINED_MAX = 16  # files in that directory
+LOSS_MARKER = "given-up"  # file that lists discarded data, until the store has recorded the loss
 _HELD = "opening.part"
-WANTED = "repair"  # file that says why the next start must repair the store
+REPAIR_MARKER = "repair"  # file that says why the next start must repair the store
 _LOST = "lost"  # where RocksDB puts the files that it omits
 
 log = logging.getLogger("dynamo.storage")
 
 
-def is_damage(why: str) -> bool:
+def is_corruption(why: str) -> bool:
     """Whether a RocksDB error reports missing or corrupt files."""
     return why.startswith("Corruption") or "No such file" in why
 
 
-def reason(path: Path) -> str:
+def repair_reason(path: Path) -> str:
     """Why a database needs repair before opening, or "" if no reason is known."""
     manifests = [manifest.name for manifest in path.glob("MANIFEST-*")]
     try:
@@ -53,14 +53,14 @@ def reason(path: Path) -> str:
         elif any(path.glob("*.sst")):
             return "CURRENT does not refer to a manifest, so RocksDB would delete all tables"
     with suppress(OSError):
-        return (path / WANTED).read_text()
+        return (path / REPAIR_MARKER).read_text()
     return ""
 
 
-def ask_for(path: Path, why: str) -> None:
+def request_repair(path: Path, why: str) -> None:
     """Request a repair at the next start, for a database with an unreadable table."""
     with suppress(OSError):
-        (path / WANTED).write_text(why)
+        (path / REPAIR_MARKER).write_text(why)
 
 
 @contextmanager
@@ -68,8 +68,8 @@ def tables_held(path: Path) -> Iterator[dict[str, Path]]:
     """Hard-link all tables while opening a database whose manifest may omit some."""
     held: dict[str, Path] = {}
     # Restore tables held by a process that crashed during an open, which may have deleted them.
-    put_back(path, list((path / _HELD).glob("*.sst")))
-    if not any(map(is_cut, path.glob("MANIFEST-*"))):
+    restore_tables(path, list((path / _HELD).glob("*.sst")))
+    if not any(map(is_truncated, path.glob("MANIFEST-*"))):
         yield held
         return
     folder = path / _HELD
@@ -85,35 +85,35 @@ def tables_held(path: Path) -> Iterator[dict[str, Path]]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def forgotten(held: dict[str, Path], database: Rdict) -> list[Path]:
+def unlisted_tables(held: dict[str, Path], database: Rdict) -> list[Path]:
     """The tables that the manifest does not list but that may still be needed."""
     named = {Path(table["name"]).name for table in database.live_files()}
     return [table for name, table in held.items() if name not in named]
 
 
-def put_back(path: Path, tables: list[Path]) -> None:
+def restore_tables(path: Path, tables: list[Path]) -> None:
     """Move tables back into the database directory for `repair`."""
     for table in tables:
         with suppress(FileExistsError):
             os.link(table, path / table.name)
 
 
-def give_up(path: Path, what: str) -> None:
+def record_loss(path: Path, what: str) -> None:
     """Record that recovery is about to discard part of the "log" or the "tables"."""
-    write_synced(path / GIVEN_UP, " ".join({*given_up(path), what}))
+    write_synced(path / LOSS_MARKER, " ".join({*recorded_losses(path), what}))
 
 
-def given_up(path: Path) -> list[str]:
+def recorded_losses(path: Path) -> list[str]:
     """The recovery losses that are not yet recorded in the store."""
     try:
-        return (path / GIVEN_UP).read_text(errors="replace").split()
+        return (path / LOSS_MARKER).read_text(errors="replace").split()
     except OSError:
         return []
 
 
-def settle(path: Path) -> None:
+def clear_loss_marker(path: Path) -> None:
     """Remove the loss marker once the store has recorded it."""
-    (path / GIVEN_UP).unlink(missing_ok=True)
+    (path / LOSS_MARKER).unlink(missing_ok=True)
 
 
 def repair(path: Path, why: str) -> bytes | None:
@@ -126,45 +126,45 @@ def repair(path: Path, why: str) -> bytes | None:
         "the store is corrupt: scanning all of it to repair it",
         extra={"data": {"why": why, "mib": size >> 20}},
     )
-    give_up(path, "tables")
-    ask_for(path, why)  # if this repair is interrupted, the next start resumes it
+    record_loss(path, "tables")
+    request_repair(path, why)  # if this repair is interrupted, the next start resumes it
     for file in (path / "CURRENT", *path.glob("MANIFEST-*")):
         with suppress(OSError):
-            keep(path, file, "copy")
+            quarantine(path, file, "copy")
     Rdict.repair(str(path), tuned())
-    lacks = [_give_index(path, table) for table in (path / _LOST).glob("*.sst")]
-    if lacks:
+    lost_after = [_reindex_table(path, table) for table in (path / _LOST).glob("*.sst")]
+    if lost_after:
         Rdict.repair(str(path), tuned())
     if "No such file" in why:
-        lacks.append(b"")
+        lost_after.append(b"")
     if (path / _LOST).exists():
         for file in (path / _LOST).iterdir():
-            keep(path, file)
+            quarantine(path, file)
         shutil.rmtree(path / _LOST)
-    (path / WANTED).unlink(missing_ok=True)
-    return min((key for key in lacks if key is not None), default=None)
+    (path / REPAIR_MARKER).unlink(missing_ok=True)
+    return min((key for key in lost_after if key is not None), default=None)
 
 
-def _give_index(path: Path, table: Path) -> bytes | None:
+def _reindex_table(path: Path, table: Path) -> bytes | None:
     """Reindex a table and return it to the database. The result is that of `reindex`."""
     draft = path / f"{table.name}.part"
-    lacks = reindex(table, draft)
+    lost_after = reindex(table, draft)
     if draft.exists():
         draft.replace(path / table.name)
-    return lacks
+    return lost_after
 
 
-def keep(path: Path, file: Path, how: str = "move") -> Path:
+def quarantine(path: Path, file: Path, how: str = "move") -> Path:
     """Move, "copy" or "link" a corrupt file to the quarantine folder, evicting the oldest ones."""
-    kept = path / DAMAGED
-    kept.mkdir(mode=0o700, exist_ok=True)
-    target = kept / file.name
+    folder = path / QUARANTINE_DIR
+    folder.mkdir(mode=0o700, exist_ok=True)
+    target = folder / file.name
     if how == "move":
         file.replace(target)
     else:
         target.unlink(missing_ok=True)
         (os.link if how == "link" else shutil.copyfile)(file, target)
-    for old in sorted(kept.iterdir(), key=lambda found: found.stat().st_mtime)[:-KEPT_MAX]:
+    for old in sorted(folder.iterdir(), key=lambda entry: entry.stat().st_mtime)[:-QUARANTINED_MAX]:
         if old != target:
             old.unlink()
     return target
