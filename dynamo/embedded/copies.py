@@ -18,7 +18,7 @@ from pathlib import Path
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.cluster.ring import Member
 from dynamo.embedded.layout import HOST, NodeEntry
-from dynamo.storage.file_identity import birth_of, is_same
+from dynamo.storage.file_identity import identity_of, is_same
 
 LOCATION_FILE = "ring.place"
 SECRET = "cluster.secret"
@@ -28,7 +28,7 @@ RUNTIME_FILES = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*",
 
 def record_location(path: Path) -> None:
     """Record the directory's path and identity."""
-    text = json.dumps({"path": str(path), "born": birth_of(path)}) + "\n"
+    text = json.dumps({"path": str(path), "born": identity_of(path)}) + "\n"
     file = path / LOCATION_FILE
     if not file.exists() or file.read_text("utf-8") != text:
         draft = path / f"{LOCATION_FILE}.new"
@@ -40,7 +40,7 @@ def is_copy(path: Path) -> bool:
     """Return whether the ring was last opened in another directory. False if there is no record."""
     try:
         noted = json.loads((path / LOCATION_FILE).read_text("utf-8"))
-        return noted["path"] != str(path) and not is_same(noted["born"], birth_of(path))
+        return noted["path"] != str(path) and not is_same(noted["born"], identity_of(path))
     except (OSError, ValueError, KeyError, TypeError):
         return False
 
@@ -67,7 +67,7 @@ def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, 
         before = rehome.read_secret_file(path / SECRET)
         if before is None:
             return  # no node has ever started
-        secret = rehome.derive_secret(before, str(path), birth_of(path))
+        secret = rehome.derive_secret(before, str(path), identity_of(path))
         folders = {entry.name: path / entry.name / "data" for entry in entries}
         held = {name: data for name, data in folders.items() if (data / "CURRENT").exists()}
         weights = rehome.weights(next(iter(held.values()))) if held else {}

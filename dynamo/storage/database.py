@@ -40,7 +40,7 @@ SMALL_DISK_BYTES = 4 << 30
 _NEW_TABLES_MAX = 20
 
 _CONFIG = "rocksdict-config.json"  # written on every open, even a read-only one
-_UNCOUNTED = """
+_OPTIONS_FILE = """
 [Version]
   rocksdb_version=9.8.4
   options_file_version=1.1
@@ -52,15 +52,15 @@ _UNCOUNTED = """
 """
 
 # Log recovery modes: tolerate a torn end, stop at the first fault, or skip all faults.
-TORN_END = DBRecoveryMode.tolerate_corrupted_tail_records()
-UP_TO_FAULT = DBRecoveryMode.point_in_time()
-PAST_FAULTS = DBRecoveryMode.skip_any_corrupted_record()
+TOLERATE_TORN_TAIL = DBRecoveryMode.tolerate_corrupted_tail_records()
+POINT_IN_TIME = DBRecoveryMode.point_in_time()
+SKIP_CORRUPT = DBRecoveryMode.skip_any_corrupted_record()
 
 
-def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
+def open_rocksdb(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
-    total, free = disk_of(path)
-    options = tuned(preallocate=total >= SMALL_DISK_BYTES)
+    total, free = disk_space(path)
+    options = database_options(preallocate=total >= SMALL_DISK_BYTES)
     options.set_disable_auto_compactions(not can_compact(disk_bytes(path), free - log_bytes(path)))
     options.set_wal_recovery_mode(log)
     # Pass the column family's options explicitly. Otherwise rocksdict uses those stored in the
@@ -81,7 +81,7 @@ def can_compact(size: int, free: int) -> bool:
     return free >= min(size, COMPACTION_BYTES_MAX) * 3 // 2 + MEMTABLE_BYTES
 
 
-def disk_of(path: Path) -> tuple[int, int]:
+def disk_space(path: Path) -> tuple[int, int]:
     """Return the size and free space of a database's disk, or ample values if they are unknown."""
     try:
         disk = shutil.disk_usage(path if path.exists() else path.parent)
@@ -110,9 +110,9 @@ def _size(path: Path, suffixes: tuple[str, ...]) -> int:
     return total
 
 
-def is_free(path: Path) -> bool:
+def is_unlocked(path: Path) -> bool:
     """Whether an existing database is not locked by any process."""
-    options = tuned()
+    options = database_options()
     options.set_error_if_exists(True)  # checked right after taking the lock
     try:
         Rdict(str(path), options, {"default": options}, AccessType.read_write()).close()
@@ -122,20 +122,20 @@ def is_free(path: Path) -> bool:
 
 
 @contextmanager
-def view(path: Path, instead: Mapping[str, Path] | None = None) -> Iterator[Rdict]:
+def open_read_only(path: Path, substitutes: Mapping[str, Path] | None = None) -> Iterator[Rdict]:
     """Open the database in `path` read-only, without writing or locking anything there.
 
-    `instead` maps file names to substitutes. If it is given, the write-ahead log is ignored.
+    `substitutes` maps file names to substitutes. If it is given, the write-ahead log is ignored.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
         for file in path.iterdir():
             seen = Path(folder, file.name)
             if file.name == _CONFIG:
                 shutil.copyfile(file, seen)
-            elif instead is None or file.suffix != ".log":
-                seen.symlink_to((instead or {}).get(file.name, file).resolve())
+            elif substitutes is None or file.suffix != ".log":
+                seen.symlink_to((substitutes or {}).get(file.name, file).resolve())
         try:
-            database = connect(Path(folder), UP_TO_FAULT, AccessType.read_only())
+            database = open_rocksdb(Path(folder), POINT_IN_TIME, AccessType.read_only())
         except Exception as error:
             if "MANIFEST" not in str(error):
                 raise
@@ -143,16 +143,16 @@ def view(path: Path, instead: Mapping[str, Path] | None = None) -> Iterator[Rdic
                 Path(folder, file.name).unlink()
                 shutil.copyfile(file, Path(folder, file.name))
                 repair_log(Path(folder, file.name))
-            database = connect(Path(folder), UP_TO_FAULT, AccessType.read_only())
+            database = open_rocksdb(Path(folder), POINT_IN_TIME, AccessType.read_only())
         try:
             yield database
         finally:
             database.close()
 
 
-def tuned(preallocate: bool = True) -> Options:
+def database_options(preallocate: bool = True) -> Options:
     """The options of every database."""
-    options = _uncounted(preallocate)
+    options = _base_options(preallocate)
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_write_buffer_number(3)
@@ -175,7 +175,7 @@ def tuned(preallocate: bool = True) -> Options:
     return options
 
 
-def _uncounted(preallocate: bool) -> Options:
+def _base_options(preallocate: bool) -> Options:
     """Return options with which a compaction does not verify a table's entry count.
 
     A repaired table (`blocks`) still declares its original count. rocksdict has no setter for this
@@ -183,7 +183,7 @@ def _uncounted(preallocate: bool) -> Options:
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
         Path(folder, "OPTIONS-000001").write_text(
-            _UNCOUNTED.format(preallocate=str(preallocate).lower())
+            _OPTIONS_FILE.format(preallocate=str(preallocate).lower())
         )
         Path(folder, _CONFIG).write_text('{"raw_mode": true, "prefix_extractors": {}}')
         options, _ = Options.load_latest(folder)

@@ -7,9 +7,9 @@ Corruption loses only the unreadable data. These recovery modes are tried in ord
 
     normal              tolerates a torn, unacknowledged write at the end of the log, and corrects
                         single flipped bits in tables
-    up to a fault       replays the log up to its first fault. Used after a machine crash, when
+    point in time       replays the log up to its first fault. Used after a machine crash, when
                         unsynced pages may be missing anywhere in the log
-    past all faults     skips corrupt log records
+    skip corrupt        skips corrupt log records
     repair              rebuilds the manifest, without tables whose index is unreadable
 
 Corrupt table blocks are found later, when they are read, and handled by `blocks`.
@@ -34,7 +34,13 @@ from dynamo.storage.contract import (
     StoreMismatch,
     StoreUnusable,
 )
-from dynamo.storage.database import PAST_FAULTS, TORN_END, UP_TO_FAULT, connect, is_free
+from dynamo.storage.database import (
+    POINT_IN_TIME,
+    SKIP_CORRUPT,
+    TOLERATE_TORN_TAIL,
+    is_unlocked,
+    open_rocksdb,
+)
 from dynamo.storage.losses import Losses
 from dynamo.storage.repair import manifest
 from dynamo.storage.repair.bit_flips import repair_log
@@ -44,7 +50,7 @@ from dynamo.storage.synced import sync
 log = logging.getLogger("dynamo.storage")
 
 # System errors that say nothing about the data, even if they interrupt a repair or taking the lock.
-_OF_ENVIRONMENT = (
+_ENVIRONMENT_ERRORS = (
     errno.ENOSPC,
     errno.EDQUOT,
     errno.EROFS,
@@ -61,55 +67,55 @@ class Opened(NamedTuple):
     """
 
     database: Rdict
-    log_was_cut: bool  # acknowledged writes may be missing
+    log_truncated: bool  # acknowledged writes may be missing
     repaired: bool  # deleted rows may also have reappeared
 
 
-def open_database(path: Path, log_may_end: bool) -> Opened:
+def open_database(path: Path, log_may_be_torn: bool) -> Opened:
     """Open or create the database in `path` and lock it. Raises StoreError.
 
-    `log_may_end` says that unsynced pages of the write-ahead log may be missing.
+    `log_may_be_torn` says that unsynced pages of the write-ahead log may be missing.
     """
     _prepare_directory(path)
     try:
-        return _recover(path, log_may_end)
+        return _recover(path, log_may_be_torn)
     except OSError as error:
         raise StoreError(f"cannot open the data directory {path}: {error}") from error
 
 
-def _recover(path: Path, log_may_end: bool) -> Opened:
+def _recover(path: Path, log_may_be_torn: bool) -> Opened:
     why = manifest.repair_reason(path)
     database = None
     if not why:
         for log_file in sorted(path.glob("*.log"))[-1:]:
-            if log_file.stat().st_size and is_free(path):
+            if log_file.stat().st_size and is_unlocked(path):
                 repair_log(log_file, last_only=True)
-        database, why = _open_as_it_is(path)
+        database, why = _open_normally(path)
         if database is None:
-            mode = UP_TO_FAULT if log_may_end else PAST_FAULTS
-            database = _open_without_faults(path, mode, why)
+            mode = POINT_IN_TIME if log_may_be_torn else SKIP_CORRUPT
+            database = _open_skipping_corruption(path, mode, why)
     if database is None:
         database = _repair(path, why)
-    lacks = manifest.recorded_losses(path)
-    return Opened(database, bool(lacks), "tables" in lacks)
+    losses = manifest.recorded_losses(path)
+    return Opened(database, bool(losses), "tables" in losses)
 
 
-def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
+def _open_normally(path: Path) -> tuple[Rdict | None, str]:
     """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
         with manifest.tables_held(path) as held:
             try:
-                database = connect(path, TORN_END)
+                database = open_rocksdb(path, TOLERATE_TORN_TAIL)
             except Exception as error:
                 why = str(error)
                 if not manifest.is_corruption(why):
                     raise opening_error(path, why) from error
             else:
-                left = manifest.unlisted_tables(held, database)
-                if not left:
+                unlisted = manifest.unlisted_tables(held, database)
+                if not unlisted:
                     return database, ""
                 database.close()
-                manifest.restore_tables(path, left)
+                manifest.restore_tables(path, unlisted)
                 return _repair(path, "the manifest does not list the latest tables"), ""
         try:
             if not fix_bit_flips(path, why):
@@ -119,9 +125,9 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
     return None, why
 
 
-def open_again(path: Path) -> Rdict:
+def reopen_database(path: Path) -> Rdict:
     """Reopen a database that was just closed. Raises StoreError if recovery lost data."""
-    database, why = _open_as_it_is(path)
+    database, why = _open_normally(path)
     if database is not None and not manifest.recorded_losses(path):
         return database
     if database is not None:
@@ -134,19 +140,19 @@ def _repair(path: Path, why: str) -> Rdict:
         behind = manifest.repair(path, why)
         if behind is not None:
             Losses(path).add(Gap(behind, b"\xff", []))
-        return connect(path, PAST_FAULTS)
+        return open_rocksdb(path, SKIP_CORRUPT)
     except Exception as error:
         raise opening_error(path, f"{why}; {error}") from error
 
 
-def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | None:
+def _open_skipping_corruption(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | None:
     """Open the database without the log's unreadable records, and keep the log for inspection."""
     kept = []
     try:
         manifest.record_loss(path, "log")
         for log_file in path.glob("*.log"):
             kept.append(manifest.quarantine(path, log_file, "link"))
-            if mode is PAST_FAULTS:
+            if mode is SKIP_CORRUPT:
                 draft = path / f"{log_file.name}.part"
                 shutil.copyfile(log_file, draft)
                 repair_log(draft, skip_corrupt=True)
@@ -156,7 +162,7 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
             f"cannot save a copy of the corrupt write-ahead log in {path}: {error.strerror}"
         ) from error
     try:
-        database = connect(path, mode)
+        database = open_rocksdb(path, mode)
     except Exception:
         for log_file in kept:
             log_file.replace(path / log_file.name)  # the log is not the cause
@@ -168,20 +174,20 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
     return database
 
 
-def opening_error(path: Path, found: str) -> StoreError:
-    """Classify the RocksDB error text `found`, and add advice."""
-    words = found.replace(f"{path}/", "")  # the path itself could contain any of the phrases
+def opening_error(path: Path, error: str) -> StoreError:
+    """Classify the RocksDB error text `error`, and add advice."""
+    words = error.replace(f"{path}/", "")  # the path itself could contain any of the phrases
     locked_here = "lock hold by current process" in words  # RocksDB reports this as ENOLCK
-    if not locked_here and any(os.strerror(number) in words for number in _OF_ENVIRONMENT):
-        return StoreError(f"cannot open the data directory {path}: {found}")
+    if not locked_here and any(os.strerror(number) in words for number in _ENVIRONMENT_ERRORS):
+        return StoreError(f"cannot open the data directory {path}: {error}")
     if locked_here or "While lock file" in words:
         return StoreLocked(
             f"{path} is in use by another node{_owner(path)}. Two nodes cannot share a data "
             "directory: stop that node, or choose another directory."
         )
-    if found.startswith("Corruption") or "No such file" in words:
+    if error.startswith("Corruption") or "No such file" in words:
         return StoreDamaged(
-            f"{path} is corrupt and cannot be repaired: {found}. Keep it, and run `dynamo salvage "
+            f"{path} is corrupt and cannot be repaired: {error}. Keep it, and run `dynamo salvage "
             f"{shlex.quote(str(path))}` to see what is readable. If other replicas have the data, "
             "you can start the node with an empty directory to restore it from them."
         )
@@ -189,7 +195,7 @@ def opening_error(path: Path, found: str) -> StoreError:
         return StoreMismatch(
             f"{path} holds a database of another program. Give the node an empty directory."
         )
-    return StoreError(f"cannot open the data directory {path}: {found}")
+    return StoreError(f"cannot open the data directory {path}: {error}")
 
 
 def _owner(path: Path) -> str:

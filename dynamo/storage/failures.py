@@ -22,50 +22,52 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.storage import database
-from dynamo.storage.file_identity import mount_of
+from dynamo.storage.file_identity import mount_id
 
-NOTES = Path("/dev/shm")
+MARKER_DIR = Path("/dev/shm")
 PREFIX = "dynamo-failed-"
 # Maximum markers kept, since a failed store may never be opened again.
-NOTES_MAX = 100
+MARKERS_MAX = 100
 
 # How long a disk may stay full before the store fails.
-ROOM_S = 1.0
+DISK_FULL_WAIT_S = 1.0
 SPARE_BYTES = 2 << 20  # needed for reopening, in addition to the space for flushing the logs
 
 
-def begin(path: Path) -> dict[str, Any]:
+def new_run_ids(path: Path) -> dict[str, Any]:
     """The run and mount identifiers to store for the next run."""
-    return {"run": secrets.token_hex(8), "mount": _mounted(path)}
+    return {"run": secrets.token_hex(8), "mount": _file_system_id(path)}
 
 
-def note(run: dict[str, Any]) -> None:
+def mark_failed(run: dict[str, Any]) -> None:
     """Record that the disk failed during this run."""
     with contextlib.suppress(OSError):
         _drop_oldest()
     with contextlib.suppress(OSError):
-        os.close(os.open(_note_of(run), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+        os.close(os.open(_marker_path(run), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
 
-def forget(last: dict[str, Any]) -> None:
+def clear_marker(last: dict[str, Any]) -> None:
     """Remove the previous run's marker, once its failure is recorded in the store."""
     if "run" in last:
         with contextlib.suppress(OSError):
-            _note_of(last).unlink()
+            _marker_path(last).unlink()
 
 
-def may_lack(last: dict[str, Any], path: Path) -> bool:
+def may_have_lost_writes(last: dict[str, Any], path: Path) -> bool:
     """Whether the disk failed during the previous run or has been remounted since.
 
     Returns False if that is unknown.
     """
     if "run" not in last:
         return False
-    mount = _mounted(path)
-    return _note_of(last).exists() or ("" not in (last["mount"], mount) and last["mount"] != mount)
+    mount = _file_system_id(path)
+    return _marker_path(last).exists() or (
+        "" not in (last["mount"], mount) and last["mount"] != mount
+    )
 
 
-def is_over(why: str, path: Path) -> bool:
+def wait_for_space(why: str, path: Path) -> bool:
     """Whether a write failed on a full disk that has space again. Waits briefly for space.
 
     A compaction can fill the disk, fail, and delete its output. A failed append does not endanger
@@ -73,7 +75,7 @@ def is_over(why: str, path: Path) -> bool:
     """
     if "While appending" not in why or os.strerror(errno.ENOSPC) not in why:
         return False
-    until_s = time.monotonic() + ROOM_S
+    until_s = time.monotonic() + DISK_FULL_WAIT_S
     while shutil.disk_usage(path).free < database.log_bytes(path) + SPARE_BYTES:
         if time.monotonic() > until_s:
             return False
@@ -81,19 +83,19 @@ def is_over(why: str, path: Path) -> bool:
     return True
 
 
-def _note_of(run: dict[str, Any]) -> Path:
-    return NOTES / f"{PREFIX}{run['run']}"
+def _marker_path(run: dict[str, Any]) -> Path:
+    return MARKER_DIR / f"{PREFIX}{run['run']}"
 
 
 def _drop_oldest() -> None:
-    own = [file for file in os.scandir(NOTES) if file.name.startswith(PREFIX)]
+    own = [file for file in os.scandir(MARKER_DIR) if file.name.startswith(PREFIX)]
     own.sort(key=lambda file: file.stat(follow_symlinks=False).st_mtime_ns, reverse=True)
-    for file in own[NOTES_MAX - 1 :]:
+    for file in own[MARKERS_MAX - 1 :]:
         with contextlib.suppress(OSError):
             os.unlink(file)
 
 
-def _mounted(path: Path) -> str:
+def _file_system_id(path: Path) -> str:
     """Return an id that changes when the file system is remounted, or "" if there is none.
 
     While mounted anywhere, ext4, XFS and f2fs have a sysfs entry named after the device. Its inode
@@ -104,5 +106,5 @@ def _mounted(path: Path) -> str:
         name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve(True).name
         return f"entry {next(Path('/sys/fs').glob(f'*/{name}')).stat().st_ino}"
     except (OSError, StopIteration):
-        number = mount_of(path)
+        number = mount_id(path)
     return f"mount {number}" if number else ""

@@ -22,52 +22,58 @@ _STATX_BYTES = 256
 _MASK_AT, _BTIME_AT, _MNT_ID_AT = 0, 80, 144
 
 
-def birth_of(path: Path) -> list[int]:
+def identity_of(path: Path) -> list[int]:
     """The inode and creation time in nanoseconds. The time is 0 if it is not available."""
-    found = path.stat()
+    status = path.stat()
     if sys.platform != "linux":
-        return [found.st_ino, int(getattr(found, "st_birthtime", 0) * 1_000_000_000)]
-    return [found.st_ino, _born_ns(path)]
+        return [status.st_ino, int(getattr(status, "st_birthtime", 0) * 1_000_000_000)]
+    return [status.st_ino, _creation_ns(path)]
 
 
-def is_same(noted: list[int], found: list[int]) -> bool:
+def is_same(recorded: list[int], current: list[int]) -> bool:
     """Whether two identities are of the same file. A missing creation time is ignored."""
-    (old_inode, old_ns), (inode, born_ns) = noted, found
-    return old_inode == inode and (0 in (old_ns, born_ns) or old_ns == born_ns)
+    (old_inode, old_ns), (inode, created_ns) = recorded, current
+    return old_inode == inode and (0 in (old_ns, created_ns) or old_ns == created_ns)
 
 
-def mount_of(path: Path) -> int:
+def mount_id(path: Path) -> int:
     """The id of the mount that contains the path, unique until the next reboot.
 
     Returns 0 if it is not available, as before Linux 6.8.
     """
-    told = _tell(path, _STATX_MNT_ID_UNIQUE)
-    return 0 if told is None else int(struct.unpack_from("=Q", told, _MNT_ID_AT)[0])
+    buffer = _call_statx(path, _STATX_MNT_ID_UNIQUE)
+    return 0 if buffer is None else int(struct.unpack_from("=Q", buffer, _MNT_ID_AT)[0])
 
 
-def _born_ns(path: Path) -> int:
-    told = _tell(path, _STATX_BTIME)
-    if told is None:
+def _creation_ns(path: Path) -> int:
+    buffer = _call_statx(path, _STATX_BTIME)
+    if buffer is None:
         return 0
-    seconds, nanoseconds = struct.unpack_from("=qI", told, _BTIME_AT)
+    seconds, nanoseconds = struct.unpack_from("=qI", buffer, _BTIME_AT)
     return int(seconds * 1_000_000_000 + nanoseconds)
 
 
-def _tell(path: Path, what: int) -> bytes | None:
+def _call_statx(path: Path, what: int) -> bytes | None:
     """Return the result of statx, or None unless the kernel and file system support `what`."""
     statx = _statx()
-    told = ctypes.create_string_buffer(_STATX_BYTES)
-    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, what, told) != 0:
+    buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, what, buffer) != 0:
         return None
-    return told.raw if struct.unpack_from("=I", told, _MASK_AT)[0] & what else None
+    return buffer.raw if struct.unpack_from("=I", buffer, _MASK_AT)[0] & what else None
 
 
 @cache
 def _statx() -> Any:
     """Return the C library's statx, which Python does not expose, or None if it is missing."""
     try:
-        found = ctypes.CDLL(None).statx
+        function = ctypes.CDLL(None).statx
     except (OSError, AttributeError):
         return None
-    found.argtypes = [ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p]
-    return found
+    function.argtypes = [
+        ctypes.c_int,
+        ctypes.c_char_p,
+        ctypes.c_int,
+        ctypes.c_uint,
+        ctypes.c_void_p,
+    ]
+    return function

@@ -17,7 +17,12 @@ from rocksdict import AccessType, Rdict, ReadOptions, WriteBatch, WriteOptions
 
 from dynamo.core.base import groups, spaces
 from dynamo.storage.contract import PAGE_BYTES, Page, Row, StoreError, StoreLocked, pages
-from dynamo.storage.database import TORN_END, connect, tuned, view
+from dynamo.storage.database import (
+    TOLERATE_TORN_TAIL,
+    database_options,
+    open_read_only,
+    open_rocksdb,
+)
 from dynamo.storage.directory import open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
 from dynamo.storage.repair.blocks import (
@@ -48,7 +53,7 @@ _LEFT_OUT = (".part", ".bad")  # incomplete files and replaced tables
 def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
     """Return a store's cluster label and all rows of one space, without modifying `path`."""
     try:
-        with view(path) as database:
+        with open_read_only(path) as database:
             return _cluster(path, database), _rows(database, space)
     except StoreError:
         raise
@@ -66,7 +71,7 @@ def hand_over(
     A value of None deletes the row. The store is marked as possibly out of date, because it lacks
     the node's later writes.
     """
-    database = open_database(path, log_may_end=True).database
+    database = open_database(path, log_may_be_torn=True).database
     try:
         batch = WriteBatch(raw_mode=True)
         grouped = database.get(_PREFIX[spaces.META] + groups.IN_USE) is not None
@@ -174,11 +179,11 @@ class SalvageReader:
 
     def _attach(self) -> None:
         # Read-only, so that compactions do not replace the tables meanwhile.
-        self._database = connect(self._draft, TORN_END, AccessType.read_only())
+        self._database = open_rocksdb(self._draft, TOLERATE_TORN_TAIL, AccessType.read_only())
 
     def _mend_as_a_whole(self) -> None:
-        opened = open_database(self._draft, log_may_end=False)
-        self.is_partial = self.is_partial or opened.repaired or opened.log_was_cut
+        opened = open_database(self._draft, log_may_be_torn=False)
+        self.is_partial = self.is_partial or opened.repaired or opened.log_truncated
         opened.database.close()
         self._attach()
 
@@ -284,8 +289,8 @@ class SalvageReader:
             return 0
         with tempfile.TemporaryDirectory(prefix="alone-", dir=self._draft.parent) as folder:
             Path(folder, table).symlink_to((self._draft / table).resolve())
-            Rdict.repair(folder, tuned())
-            database = connect(Path(folder), TORN_END, AccessType.read_only())
+            Rdict.repair(folder, database_options())
+            database = open_rocksdb(Path(folder), TOLERATE_TORN_TAIL, AccessType.read_only())
             try:
                 rows, count = database.iter(), 0
                 rows.seek_to_first()
@@ -339,7 +344,7 @@ class SalvageReader:
         counts = dict.fromkeys(spaces.ALL, 0)
         unlogged = WriteOptions()
         unlogged.disable_wal = True  # type: ignore[method-assign, assignment]
-        database = connect(made, TORN_END)
+        database = open_rocksdb(made, TOLERATE_TORN_TAIL)
         try:
             for space in spaces.ALL:
                 if space == spaces.TREES:

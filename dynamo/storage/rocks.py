@@ -47,12 +47,12 @@ from dynamo.storage.contract import (
     check_range,
     pages,
 )
-from dynamo.storage.database import can_compact, disk_bytes, disk_of
-from dynamo.storage.directory import Opened, open_again, open_database, opening_error
+from dynamo.storage.database import can_compact, disk_bytes, disk_space
+from dynamo.storage.directory import Opened, open_database, opening_error, reopen_database
 from dynamo.storage.losses import Losses, ranges
 from dynamo.storage.repair.blocks import Gap, Unrepairable, corrupt_table, install_repaired
 from dynamo.storage.repair.manifest import clear_loss_marker, request_repair
-from dynamo.storage.runs import Run, log_may_end
+from dynamo.storage.runs import StoreRun, may_have_torn_log
 
 # The directory format. Raise it when older releases must not open what newer ones wrote.
 FORMAT = 2
@@ -126,8 +126,8 @@ class RocksStore:
 
     def _attach(self, database: Rdict) -> None:
         self._db = database
-        # Whether RocksDB's own compactions are paused; None if `connect` may have paused them.
-        self._paused: bool | None = False if disk_of(self._path)[1] > 2 * RESERVE_BYTES else None
+        # Whether RocksDB's own compactions are paused; None if `open_rocksdb` may have paused them.
+        self._paused: bool | None = False if disk_space(self._path)[1] > 2 * RESERVE_BYTES else None
         # The column family handle saves a name lookup in each get, 1 us of 6.
         self._rows = database.get_column_family("default")
 
@@ -140,7 +140,7 @@ class RocksStore:
         for space in _OWN:  # find corruption here, while the flags can still report it
             for _ in self.scan(space):
                 pass
-        run = self._run = Run(self._path, self.durability, last, created)
+        run = self._run = StoreRun(self._path, self.durability, last, created)
         run.unclean = run.unclean or self._log_was_cut or self._has_lost_own()
         run.undeleted = run.undeleted or self._repaired
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
@@ -376,7 +376,7 @@ class RocksStore:
     def _reopen(self) -> None:
         """Reopen the database. RocksDB rejects writes after a background error, even a past one."""
         self._detach()
-        self._attach(open_again(self._path))
+        self._attach(reopen_database(self._path))
 
     def _is_dirty(self) -> bool:
         return bool(self._cuts) or any(self._dirty)
@@ -488,7 +488,7 @@ class RocksStore:
                 return write()
             except Exception as error:
                 why = str(error)
-            if not waited and failures.is_over(why, self._path):
+            if not waited and failures.wait_for_space(why, self._path):
                 waited = True
                 self._reopen()
             else:
@@ -501,7 +501,7 @@ class RocksStore:
             table, gap = self._losses.prepare(self._db, why, near)
             self._detach()
             install_repaired(self._path, table)
-            self._attach(open_again(self._path))
+            self._attach(reopen_database(self._path))
         except Unrepairable as error:
             also = str(error)
             if corrupt_table(why):
@@ -625,7 +625,7 @@ def _open(path: Path) -> Opened:
     stopped = _stopped.get(os.path.realpath(path))
     if stopped is not None:
         raise StoreFailed(stopped)
-    return open_database(path, log_may_end(path))
+    return open_database(path, may_have_torn_log(path))
 
 
 def _is_own(gap: Gap) -> bool:

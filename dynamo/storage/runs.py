@@ -15,19 +15,19 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.storage import failures
-from dynamo.storage.file_identity import birth_of, is_same
+from dynamo.storage.file_identity import identity_of, is_same
 
-FAILED = "failed"
-SYSTEM = "system"
+FAILURE_MARKER = "failed"
+BOOT_ID_FILE = "system"
 
-VERDICTS = ("fresh", "unclean", "outrun", "undeleted")
+FLAGS = ("fresh", "unclean", "outrun", "undeleted")
 
 
-class Run:
+class StoreRun:
     """One run of a store, with the flags that describe the data it found (see `Store`)."""
 
     __slots__ = (
-        "_about",
+        "_identifiers",
         "_last",
         "_path",
         "durability",
@@ -42,54 +42,56 @@ class Run:
         self._path = path
         self._last = last
         self.durability = durability
-        place, born = place_of(path), births_of(path)
-        self._about = {
-            "place": place,  # for earlier versions
-            "born": born,
-            "system": system(),
-            **failures.begin(path),
+        legacy, identity = legacy_identity(path), directory_identity(path)
+        self._identifiers = {
+            "place": legacy,  # for earlier versions
+            "born": identity,
+            "system": boot_id(),
+            **failures.new_run_ids(path),
         }
         self.fresh = created or bool(last.get("fresh"))
-        self.unclean = not created and (_ended_badly(last) or _is_copy(last, place, born))
-        self.outrun = not created and may_lack_written(path, last)
+        self.unclean = not created and (
+            _may_have_lost_acknowledged(last) or _is_copy(last, legacy, identity)
+        )
+        self.outrun = not created and may_have_lost_unsynced(path, last)
         self.undeleted = bool(last.get("undeleted"))
 
     def row(self, clean: bool, pending: bool) -> bytes:
         """The row for the next run. `pending` includes the flags, if no commit has acted
         on them.
         """
-        verdicts = {name: pending and getattr(self, name) for name in VERDICTS}
-        run = {"durability": self.durability, "clean": clean, **self._about, **verdicts}
+        flags = {name: pending and getattr(self, name) for name in FLAGS}
+        run = {"durability": self.durability, "clean": clean, **self._identifiers, **flags}
         return json.dumps(run).encode()
 
     def begin(self) -> None:
         """Reset the external markers, once the run's row is on disk."""
         with contextlib.suppress(OSError):
-            (self._path / FAILED).unlink()
-        failures.forget(self._last)
+            (self._path / FAILURE_MARKER).unlink()
+        failures.clear_marker(self._last)
         with contextlib.suppress(OSError):  # only decorates the message of StoreLocked
             (self._path / "pid").write_text(f"{os.getpid()}\n")
         with contextlib.suppress(OSError):
-            (self._path / SYSTEM).write_text(f"{system()}\n{json.dumps(self._about)}")
+            (self._path / BOOT_ID_FILE).write_text(f"{boot_id()}\n{json.dumps(self._identifiers)}")
 
     def fail(self) -> None:
         """Record a disk failure."""
         with contextlib.suppress(OSError):
-            (self._path / FAILED).touch()
-        failures.note(self._about)
+            (self._path / FAILURE_MARKER).touch()
+        failures.mark_failed(self._identifiers)
 
 
-def log_may_end(path: Path) -> bool:
+def may_have_torn_log(path: Path) -> bool:
     """Whether unsynced pages of the log may be missing. Call this before opening the database."""
     try:
-        known, _, about = (path / SYSTEM).read_text().partition("\n")
-        lacks = known != system() or (path / FAILED).exists()
-        return lacks or failures.may_lack(json.loads(about or "{}"), path)
+        known, _, about = (path / BOOT_ID_FILE).read_text().partition("\n")
+        lacks = known != boot_id() or (path / FAILURE_MARKER).exists()
+        return lacks or failures.may_have_lost_writes(json.loads(about or "{}"), path)
     except (OSError, ValueError):
         return True  # corrupt, or written by a version without this file
 
 
-def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
+def may_have_lost_unsynced(path: Path, last: dict[str, Any]) -> bool:
     """Whether the run that left this row may have lost unsynced writes.
 
     They survive a process crash, but not necessarily a machine crash or disk failure.
@@ -98,12 +100,12 @@ def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
         return True
     if last.get("clean") or "system" not in last:  # earlier versions synced every write
         return False
-    if last["system"] != system() or not system() or (path / FAILED).exists():
+    if last["system"] != boot_id() or not boot_id() or (path / FAILURE_MARKER).exists():
         return True
-    return failures.may_lack(last, path)
+    return failures.may_have_lost_writes(last, path)
 
 
-def _ended_badly(last: dict[str, Any]) -> bool:
+def _may_have_lost_acknowledged(last: dict[str, Any]) -> bool:
     """Whether the run that left this row may have lost acknowledged writes.
 
     A flag that was never acted on carries over. After a crash at "interval", a start at "fsync" and
@@ -113,21 +115,21 @@ def _ended_badly(last: dict[str, Any]) -> bool:
     return bool(lost or last.get("unclean"))
 
 
-def _is_copy(last: dict[str, Any], place: list[int], born: list[list[int]]) -> bool:
+def _is_copy(last: dict[str, Any], legacy: list[int], identity: list[list[int]]) -> bool:
     """Whether this directory is a copy of the one in which the previous run took place.
 
     A different ctime alone proves nothing, because it changes with a file's owner, mode and links.
     Earlier versions recorded nothing else. A hard-linked copy shares its files, but not the
     directory itself.
     """
-    if last.get("place", place) == place:
+    if last.get("place", legacy) == legacy:
         return False
     known = last.get("born")
-    return known is None or not all(map(is_same, known, born))
+    return known is None or not all(map(is_same, known, identity))
 
 
 @cache
-def system() -> str:
+def boot_id() -> str:
     """The machine's boot id, or "" if it is not available."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -135,7 +137,7 @@ def system() -> str:
         return ""
 
 
-def _mark(path: Path) -> Path:
+def _marker_file(path: Path) -> Path:
     """Return the marker file, which is never modified after its creation."""
     file = path / "place"
     if not file.exists():
@@ -143,12 +145,12 @@ def _mark(path: Path) -> Path:
     return file
 
 
-def place_of(path: Path) -> list[int]:
+def legacy_identity(path: Path) -> list[int]:
     """The directory identity that earlier releases used to detect copies."""
-    found = _mark(path).stat()
-    return [found.st_ino, found.st_ctime_ns]
+    status = _marker_file(path).stat()
+    return [status.st_ino, status.st_ctime_ns]
 
 
-def births_of(path: Path) -> list[list[int]]:
+def directory_identity(path: Path) -> list[list[int]]:
     """The identity that distinguishes this directory from a copy."""
-    return [birth_of(_mark(path)), birth_of(path)]
+    return [identity_of(_marker_file(path)), identity_of(path)]

@@ -407,8 +407,8 @@ def trials(count: int, folder: Path) -> Iterator[Trial]:
 
 def hide_copies(patch: pytest.MonkeyPatch) -> None:
     """Disable detection of copied directories, which would mark every copy as stale."""
-    patch.setattr(runs, "place_of", lambda path: [0, 0])
-    patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
+    patch.setattr(runs, "legacy_identity", lambda path: [0, 0])
+    patch.setattr(runs, "directory_identity", lambda path: [[0, 0], [0, 0]])
 
 
 def disguise(patch: pytest.MonkeyPatch) -> None:

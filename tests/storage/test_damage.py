@@ -32,8 +32,8 @@ pytestmark = pytest.mark.thorough
 def disguise() -> Iterator[None]:
     """Disable detection of copied directories, which would mark every copy as stale."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(runs, "place_of", lambda path: [0, 0])
-        patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
+        patch.setattr(runs, "legacy_identity", lambda path: [0, 0])
+        patch.setattr(runs, "directory_identity", lambda path: [[0, 0], [0, 0]])
         yield
 
 

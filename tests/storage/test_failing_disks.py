@@ -177,13 +177,13 @@ def fail_to_commit(path: Path) -> None:
     with pytest.raises(StoreFailed):
         store.commit()
     store.close()
-    (path / runs.FAILED).unlink()
+    (path / runs.FAILURE_MARKER).unlink()
 
 
 def test_failure_is_noted_off_the_disk_until_the_store_records_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "NOTES", tmp_path)
+    monkeypatch.setattr(failures, "MARKER_DIR", tmp_path)
     fail_to_commit(tmp_path / "n1")
     assert len(list(tmp_path.glob(failures.PREFIX + "*"))) == 1
     for _ in range(2):  # nothing is committed, so the second open reports it again
@@ -196,16 +196,16 @@ def test_failure_is_noted_off_the_disk_until_the_store_records_it(
 def test_number_of_failure_notes_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "NOTES", tmp_path)
-    runs = [{"run": f"{number}", "mount": ""} for number in range(failures.NOTES_MAX + 10)]
+    monkeypatch.setattr(failures, "MARKER_DIR", tmp_path)
+    runs = [{"run": f"{number}", "mount": ""} for number in range(failures.MARKERS_MAX + 10)]
     for number, run in enumerate(runs):
-        failures.note(run)
+        failures.mark_failed(run)
         os.utime(tmp_path / f"{failures.PREFIX}{run['run']}", (number, number))
-    noted = [failures.may_lack(run, tmp_path) for run in runs]
-    assert noted == [False] * 10 + [True] * failures.NOTES_MAX
-    monkeypatch.setattr(failures, "NOTES", tmp_path / "missing")
-    failures.note(runs[0])
-    assert not failures.may_lack(runs[0], tmp_path)
+    noted = [failures.may_have_lost_writes(run, tmp_path) for run in runs]
+    assert noted == [False] * 10 + [True] * failures.MARKERS_MAX
+    monkeypatch.setattr(failures, "MARKER_DIR", tmp_path / "missing")
+    failures.mark_failed(runs[0])
+    assert not failures.may_have_lost_writes(runs[0], tmp_path)
 
 
 def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
@@ -213,10 +213,10 @@ def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
 ) -> None:
     found = []
     for before, now in [("5", "5"), ("5", "6"), ("", "6"), ("5", ""), ("", "")]:
-        monkeypatch.setattr(failures, "_mounted", lambda path, now=now: now)
-        found.append(failures.may_lack({"run": "1", "mount": before}, Path()))
+        monkeypatch.setattr(failures, "_file_system_id", lambda path, now=now: now)
+        found.append(failures.may_have_lost_writes({"run": "1", "mount": before}, Path()))
     assert found == [False, True, False, False, False]
-    assert not failures.may_lack({}, Path()), "a store from an earlier release"
+    assert not failures.may_have_lost_writes({}, Path()), "a store from an earlier release"
 
 
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> ManualRing:
@@ -257,7 +257,7 @@ def test_dot_is_not_reused_after_a_disk_failure(
 
     disk.unmount()
     disk.format(64 << 20)
-    monkeypatch.setattr(runs, "may_lack_written", lambda path, last: False)
+    monkeypatch.setattr(runs, "may_have_lost_unsynced", lambda path, last: False)
     hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
     found = [hand.values(name) for name in hand.owners()]
     hand.stores[hand.owners()[0]].close()
@@ -344,8 +344,8 @@ def test_briefly_full_disk_does_not_fail_the_store(
         rest.unlink()
         return is_over(error, path)
 
-    is_over = failures.is_over
-    monkeypatch.setattr(failures, "is_over", let_go)
+    is_over = failures.wait_for_space
+    monkeypatch.setattr(failures, "wait_for_space", let_go)
     monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
     store = reopen(disk.data)
     put_rows(store, range(300))
@@ -555,5 +555,5 @@ def test_log_corrupted_by_a_failed_sync_is_replayed_up_to_the_corruption(tmp_pat
     (log,) = path.glob("*.log")
     content = log.read_bytes()
     log.write_bytes(content.replace(b"ahead", bytes(5)) + content[-50:])
-    (path / runs.FAILED).touch()
+    (path / runs.FAILURE_MARKER).touch()
     assert found_after(path) == (True, True, [b"confirmed"])

@@ -669,7 +669,7 @@ def test_unsynced_write_is_suspect_only_after_a_reboot(
     )
     store.close(clean=False)
 
-    monkeypatch.setattr(runs, "system", lambda: "another start of the machine")
+    monkeypatch.setattr(runs, "boot_id", lambda: "another start of the machine")
     for clean in (False, True):
         store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
         assert (store.may_have_lost_unsynced, store.unclean) == (True, False)
@@ -685,7 +685,7 @@ def test_unsynced_write_is_suspect_only_after_a_reboot(
 
 def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     a_broken_run(tmp_path / "n1")
-    (tmp_path / "n1" / runs.FAILED).touch()
+    (tmp_path / "n1" / runs.FAILURE_MARKER).touch()
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     assert store.may_have_lost_unsynced
     store.close(clean=False)

@@ -165,7 +165,7 @@ def pass_for_the_same(data: Path) -> None:
     """Make a copy look like the original directory, as a rolled-back volume does."""
     store = open_database(data, False)[0]
     run = json.loads(store[rocks._RUN])
-    store[rocks._RUN] = json.dumps(run | {"place": runs.place_of(data)}).encode()
+    store[rocks._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
     store.close()
 
 

@@ -25,7 +25,7 @@ from typing import BinaryIO, NamedTuple
 
 from rocksdict import Rdict
 
-from dynamo.storage.database import view
+from dynamo.storage.database import open_read_only
 from dynamo.storage.repair.bit_flips import flipped_bit, masked, repair_log
 from dynamo.storage.repair.index import varint
 from dynamo.storage.repair.manifest import quarantine
@@ -105,7 +105,7 @@ def repair_table(path: Path, database: Rdict, error: str, near: bytes) -> Gap | 
     start, end = max(near, low), high
     saw_corruption = False
     for _ in range(BLOCKS_MAX):
-        with view(path, {table: draft}) as rows:
+        with open_read_only(path, {table: draft}) as rows:
             at, why = _first_failure(rows, start, end)
             if not why:
                 if not saw_corruption:
@@ -279,7 +279,7 @@ def _clear_block(path: Path, draft: Path, block: ChecksumMismatch, key: bytes) -
         file.seek(block.offset)
         file.write(_empty_block(key, block.size) + bytes(5))
         file.flush()
-        with view(path, {block.table: draft}) as rows:
+        with open_read_only(path, {block.table: draft}) as rows:
             error = _first_failure(rows, key, key)[1]
         wanted = _parse_mismatch(error)
         if wanted is None or wanted[:3] != block[:3]:

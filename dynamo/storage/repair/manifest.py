@@ -20,7 +20,7 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
-from dynamo.storage.database import tuned
+from dynamo.storage.database import database_options
 from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.index import reindex
 from dynamo.storage.synced import write_synced
@@ -131,10 +131,10 @@ def repair(path: Path, why: str) -> bytes | None:
     for file in (path / "CURRENT", *path.glob("MANIFEST-*")):
         with suppress(OSError):
             quarantine(path, file, "copy")
-    Rdict.repair(str(path), tuned())
+    Rdict.repair(str(path), database_options())
     lost_after = [_reindex_table(path, table) for table in (path / _LOST).glob("*.sst")]
     if lost_after:
-        Rdict.repair(str(path), tuned())
+        Rdict.repair(str(path), database_options())
     if "No such file" in why:
         lost_after.append(b"")
     if (path / _LOST).exists():
