@@ -62,7 +62,7 @@ class _Sources:
         if not name.startswith("dynamo."):
             return None
         for folder in path or ():
-            found = _finder(folder).find_spec(name)
-            if found is not None and found.loader is not None:
-                return found
+            spec = _finder(folder).find_spec(name)
+            if spec is not None and spec.loader is not None:
+                return spec
         return None

@@ -36,7 +36,7 @@ from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import Missing, SalvageReader
+    from dynamo.storage.offline import MissingRange, SalvageReader
 
 CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
 _INACTIVE = (".before-", ".part")  # in the names of replaced and incomplete data directories
@@ -58,7 +58,7 @@ class UnreadableData(NamedTuple):
     """What could not be read from the stores."""
 
     rows: int
-    ranges: list[tuple[str, Missing]]  # by node; user data only
+    ranges: list[tuple[str, MissingRange]]  # by node; user data only
     uncounted: list[str]  # nodes whose losses cannot be counted
     older: int  # rows of which an earlier version is readable
     any: bool

@@ -67,7 +67,7 @@ def compiled_files() -> list[str]:
     return [f"dynamo/{folder}/{name}.py" for folder in MODULES for name in MODULES[folder].split()]
 
 
-def is_asked() -> bool:
+def should_compile() -> bool:
     """Whether to compile."""
     return os.environ.get(VARIABLE, "0") not in ("", "0")
 
@@ -93,23 +93,23 @@ class _Compiling(build_meta._BuildMetaBackend):  # type: ignore[misc]
 
 def get_requires_for_build_wheel(config_settings: Options = None) -> list[str]:
     """Add the runtime dependencies when compiling, because mypyc needs their types."""
-    found: list[str] = build_meta.get_requires_for_build_wheel(config_settings)
-    if is_asked():
+    requirements: list[str] = build_meta.get_requires_for_build_wheel(config_settings)
+    if should_compile():
         project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
-        found += [*project["dependencies"], "mypy>=2.4"]
-    return found
+        requirements += [*project["dependencies"], "mypy>=2.4"]
+    return requirements
 
 
 def build_wheel(
     wheel_directory: str, config_settings: Options = None, metadata_directory: str | None = None
 ) -> str:
-    backend = _Compiling() if is_asked() else build_meta
+    backend = _Compiling() if should_compile() else build_meta
     name: str = backend.build_wheel(wheel_directory, config_settings, metadata_directory)
     return name
 
 
 def get_requires_for_build_editable(config_settings: Options = None) -> list[str]:
-    if is_asked():
+    if should_compile():
         raise SystemExit(f"{VARIABLE}: an editable install cannot be compiled; unset it")
-    found: list[str] = build_meta.get_requires_for_build_editable(config_settings)
-    return found
+    requirements: list[str] = build_meta.get_requires_for_build_editable(config_settings)
+    return requirements

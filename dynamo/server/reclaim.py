@@ -42,7 +42,7 @@ class Compactable(Protocol):
 
     def has_free_space(self) -> bool: ...
 
-    def is_cramped(self) -> bool: ...
+    def compactions_paused(self) -> bool: ...
 
     def compact(self) -> Job: ...
 
@@ -106,7 +106,7 @@ class Reclaimer:
             self._job = store.compact()
 
     def _is_bloated(self, store: Compactable, volume: Volume) -> bool:
-        if not store.is_cramped():
+        if not store.compactions_paused():
             return False
         size = store.disk_bytes()
         return size - volume.size - self._overhead >= max(OBSOLETE_BYTES_MIN, size * OBSOLETE_SHARE)

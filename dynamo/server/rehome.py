@@ -30,7 +30,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import ConfigError, NodeSection, Settings, parse_address
 from dynamo.server.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
-from dynamo.storage.offline import hand_over, look
+from dynamo.storage.offline import read_space, reassign
 from dynamo.textfile import read_text
 
 CONNECT_S = 1.0
@@ -172,12 +172,12 @@ def layout_of(settings: Settings) -> RingLayout:
 
 def weights(data: Path) -> dict[str, int]:
     """The member weights recorded in one node's data."""
-    return ring_clone.weights(look(data, RING)[1])
+    return ring_clone.weights(read_space(data, RING)[1])
 
 
 def check(data: Path, me: str, layout: RingLayout) -> None:
     """Raise RestoreError unless the data can be used by node `me` in a ring with this layout."""
-    _changes(look(data, RING)[1], me, layout)
+    _changes(read_space(data, RING)[1], me, layout)
 
 
 def convert(data: Path, me: str, layout: RingLayout, relabel: Callable[[str], str]) -> None:
@@ -185,9 +185,9 @@ def convert(data: Path, me: str, layout: RingLayout, relabel: Callable[[str], st
 
     `relabel` maps the old ring's label (see `Settings`) to the new one.
     """
-    cluster, rows = look(data, RING)
+    cluster, rows = read_space(data, RING)
     forgotten = dict.fromkeys(ring_clone.DROPPED_META)
-    hand_over(data, relabel(cluster), me, {RING: _changes(rows, me, layout), META: forgotten})
+    reassign(data, relabel(cluster), me, {RING: _changes(rows, me, layout), META: forgotten})
 
 
 def _changes(rows: dict[bytes, bytes], me: str, layout: RingLayout) -> dict[bytes, bytes | None]:

@@ -61,7 +61,7 @@ class Compaction:
         try:
             size, free = sum(stored_bytes(self._database)), shutil.disk_usage(self._path).free
             if not can_compact(disk_bytes(self._path), free):
-                if (left := self._room_left(free - SPARE_BYTES)) < 0:
+                if (left := self._space_left(free - SPARE_BYTES)) < 0:
                     self.error = (
                         f"the remaining data does not fit into the {free >> 20} MiB of free disk "
                         "space: delete more keys, or free other space on the disk"
@@ -83,7 +83,7 @@ class Compaction:
     def _errors(self) -> int:
         return self._database.property_int_value("rocksdb.background-errors") or 0
 
-    def _room_left(self, room: int) -> int:
+    def _space_left(self, room: int) -> int:
         """Subtract the size of the live rows from `room`, stopping once it is negative."""
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub omits the argument

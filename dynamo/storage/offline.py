@@ -50,7 +50,7 @@ _CHUNK_ROWS = 256
 _LEFT_OUT = (".part", ".bad")  # incomplete files and replaced tables
 
 
-def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
+def read_space(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
     """Return a store's cluster label and all rows of one space, without modifying `path`."""
     try:
         with open_read_only(path) as database:
@@ -63,7 +63,7 @@ def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
         raise opening_error(path, str(error)) from error
 
 
-def hand_over(
+def reassign(
     path: Path, cluster: str, node: str, rows: Mapping[int, Mapping[bytes, bytes | None]]
 ) -> None:
     """Write a new cluster label and the given rows, by space, in one synced batch.
@@ -93,10 +93,10 @@ def hand_over(
 
 
 def _cluster(path: Path, database: Rdict) -> str:
-    found = database.get(_IDENTITY)
-    if found is None:
+    row = database.get(_IDENTITY)
+    if row is None:
         raise StoreError(f"{path} is not a node's data directory")
-    identity: dict[str, Any] = json.loads(found)
+    identity: dict[str, Any] = json.loads(row)
     if identity["format"] > FORMAT:
         raise StoreError(f"{path} was written by a newer version of dynamo: use that version")
     return str(identity["cluster"])
@@ -105,17 +105,17 @@ def _cluster(path: Path, database: Rdict) -> str:
 def _rows(database: Rdict, space: int) -> dict[bytes, bytes]:
     rows = database.iter()
     rows.seek(_PREFIX[space])
-    found: dict[bytes, bytes] = {}
+    values: dict[bytes, bytes] = {}
     while (key := _key_at(rows)) is not None and rows.key().startswith(_PREFIX[space]):
-        found[key] = rows.value()
+        values[key] = rows.value()
         rows.next()
-    return found
+    return values
 
 
 # --- salvage --------------------------------------------------------------------------------------
 
 
-class Missing(NamedTuple):
+class MissingRange(NamedTuple):
     """An unreadable range between two readable keys. None means the start or end of the space."""
 
     space: int
@@ -152,10 +152,10 @@ class SalvageReader:
         self.is_partial = False  # it is unknown what is missing or was deleted
         self.gaps: list[Gap] = []
         try:
-            self._open.enter_context(_closed_to_nodes(path))
-            _shadow(path, draft)
+            self._open.enter_context(_locked(path))
+            _link_copy(path, draft)
             self.gaps += Losses(draft).gaps
-            self._mend_as_a_whole()
+            self._recover()
             if self.count and not (self.gaps or self.is_partial or self.identity):
                 raise StoreError("it holds a database of another program")
         except Exception as error:
@@ -181,7 +181,7 @@ class SalvageReader:
         # Read-only, so that compactions do not replace the tables meanwhile.
         self._database = open_rocksdb(self._draft, TOLERATE_TORN_TAIL, AccessType.read_only())
 
-    def _mend_as_a_whole(self) -> None:
+    def _recover(self) -> None:
         opened = open_database(self._draft, log_may_be_torn=False)
         self.is_partial = self.is_partial or opened.repaired or opened.log_truncated
         opened.database.close()
@@ -209,8 +209,8 @@ class SalvageReader:
     def identity(self) -> dict[str, Any]:
         """The store's `cluster` and `node`, or {} if that record is lost."""
         with suppress(ValueError):
-            found = self.get(spaces.META, _IDENTITY[1:])
-            return dict(json.loads(found or b"{}"))
+            row = self.get(spaces.META, _IDENTITY[1:])
+            return dict(json.loads(row or b"{}"))
         return {}
 
     @property
@@ -219,7 +219,7 @@ class SalvageReader:
         return int(self._database.property_value("rocksdb.estimate-num-keys") or 0)
 
     def get(self, space: int, key: bytes) -> bytes | None:
-        return next((value for found, value in self.rows(space, key, 1) if found == key), None)
+        return next((value for row_key, value in self.rows(space, key, 1) if row_key == key), None)
 
     def rows(self, space: int, start: bytes = b"", limit: int | None = None) -> Iterator[Row]:
         """The readable rows of a space, in order. `gaps` lists the skipped ranges."""
@@ -232,7 +232,7 @@ class SalvageReader:
             except Exception as error:
                 why = str(error)
             try:
-                self._mend(why, _PREFIX[space] + start)
+                self._repair(why, _PREFIX[space] + start)
             except Exception as error:
                 raise self._error(error) from None
 
@@ -242,25 +242,25 @@ class SalvageReader:
         rows = self._database.iter(options)
         rows.seek(_PREFIX[space] + start)
         hidden = frozenset() if self._older else self.stale
-        found: list[Row] = []
+        page: list[Row] = []
         size = 0
-        while len(found) < rows_max and size < PAGE_BYTES:
+        while len(page) < rows_max and size < PAGE_BYTES:
             key = _key_at(rows)
             if key is None:
-                return found, None
+                return page, None
             if _PREFIX[space] + key not in hidden:
-                found.append((key, rows.value()))
-                size += len(key) + len(found[-1][1])
+                page.append((key, rows.value()))
+                size += len(key) + len(page[-1][1])
             rows.next()
-        return found, found[-1][0] + b"\0"
+        return page, page[-1][0] + b"\0"
 
-    def _mend(self, why: str, near: bytes) -> None:
+    def _repair(self, why: str, near: bytes) -> None:
         """Drop the unreadable part of a table, in the draft."""
         table = corrupt_table(why)
         try:
             if not table:
                 raise Unrepairable(why)
-            about = next(t for t in self._database.live_files() if t["name"].endswith(table))
+            metadata = next(t for t in self._database.live_files() if t["name"].endswith(table))
             gap = repair_table(self._draft, self._database, why, near)
         except Unrepairable as error:
             if self._repairs == _REPAIRS_MAX:
@@ -268,13 +268,13 @@ class SalvageReader:
             self._repairs += 1
             self._detach()
             request_repair(self._draft, str(error))
-            self._mend_as_a_whole()
+            self._recover()
             return
         self._detach()
         install_repaired(self._draft, table)
         self._attach()
         if gap is not None:
-            self._entries[table] = about["num_entries"] - about["num_deletions"]
+            self._entries[table] = metadata["num_entries"] - metadata["num_deletions"]
             self.gaps.append(gap)
 
     # --- losses -----------------------------------------------------------------------------------
@@ -302,35 +302,37 @@ class SalvageReader:
                 del rows
                 database.close()
 
-    def missing(self) -> list[Missing]:
+    def missing(self) -> list[MissingRange]:
         """Where rows are missing, by space."""
         rows = self._database.iter()
-        found = []
+        missing = []
         for space, start, end in (each for gap in self.gaps for each in ranges(gap)):
             rows.seek_for_prev(_PREFIX[space] + start)
             after = rows.key()
             rows.seek(_PREFIX_END[space] if end is None else _PREFIX[space] + end)
             before = rows.key()
-            found.append(Missing(space, *(_in(space, key) for key in (after, before))))
-        return found
+            missing.append(
+                MissingRange(space, *(_strip_space(space, key) for key in (after, before)))
+            )
+        return missing
 
     # --- writing a new store ----------------------------------------------------------------------
 
-    def write(self, target: Path, told: Callable[[int], None]) -> int:
+    def write(self, target: Path, on_progress: Callable[[int], None]) -> int:
         """Write all rows to a new store at `target`, and return its key count.
 
         The new store records the lost ranges and is marked as possibly out of date. It is built in
-        the draft directory, which must be on the same file system. `told` is called with the number
-        of rows written.
+        the draft directory, which must be on the same file system. `on_progress` is called with the
+        number of rows written.
         """
-        made = self._draft.with_name("made")
+        output = self._draft.with_name("made")
         try:
-            keys = self._write(made, told)
+            keys = self._write(output, on_progress)
             if target.exists():
                 raise StoreError(
                     f"{target} was created in the meantime, and has not been overwritten"
                 )
-            made.rename(target)
+            output.rename(target)
             sync(target.parent)
         except StoreError:
             raise
@@ -339,12 +341,12 @@ class SalvageReader:
             raise StoreError(f"cannot write {target}: {why}") from None
         return keys
 
-    def _write(self, made: Path, told: Callable[[int], None]) -> int:
-        made.mkdir(mode=0o700)
+    def _write(self, output: Path, on_progress: Callable[[int], None]) -> int:
+        output.mkdir(mode=0o700)
         counts = dict.fromkeys(spaces.ALL, 0)
         unlogged = WriteOptions()
         unlogged.disable_wal = True  # type: ignore[method-assign, assignment]
-        database = open_rocksdb(made, TOLERATE_TORN_TAIL)
+        database = open_rocksdb(output, TOLERATE_TORN_TAIL)
         try:
             for space in spaces.ALL:
                 if space == spaces.TREES:
@@ -356,13 +358,13 @@ class SalvageReader:
                         batch[_PREFIX[space] + key] = value
                     database.write(batch, unlogged)
                     counts[space] += len(chunk)
-                    told(len(chunk))
+                    on_progress(len(chunk))
             run = {"clean": False, "unclean": True, "undeleted": self.is_partial}
             database.put(_RUN, json.dumps(run).encode(), write_opt=unlogged)
             database.flush()
         finally:
             database.close()
-        losses = Losses(made)
+        losses = Losses(output)
         for gap in self.gaps:
             losses.add(gap._replace(stale=[]))
         if not self.identity:  # the node that opens the store will then claim it
@@ -370,13 +372,13 @@ class SalvageReader:
         return counts[spaces.OBJECTS]
 
 
-def _in(space: int, key: bytes | None) -> bytes | None:
+def _strip_space(space: int, key: bytes | None) -> bytes | None:
     """Strip the space prefix from an on-disk key. Return None if it is in another space."""
     return key[1:] if key and key[0] == space else None
 
 
 @contextmanager
-def _closed_to_nodes(path: Path) -> Iterator[None]:
+def _locked(path: Path) -> Iterator[None]:
     """Hold a store's lock while reading it. Raises StoreLocked if a node has it open."""
     with ExitStack() as stack:
         try:
@@ -392,7 +394,7 @@ def _closed_to_nodes(path: Path) -> Iterator[None]:
         yield
 
 
-def _shadow(path: Path, draft: Path) -> None:
+def _link_copy(path: Path, draft: Path) -> None:
     """Create a writable directory that RocksDB sees as equivalent to `path`."""
     draft.mkdir(mode=0o700)
     for file in path.iterdir():

@@ -2,9 +2,9 @@
 
     key on disk = one byte for the space | key
 
-The open batch is a dict per space plus the deleted ranges (`_cuts`). It becomes one WriteBatch at
-commit, so a key written five times in a step is logged once. Measured with 1 KB values: put 0.15
-us, get 5 us, commit of 32 rows 0.3 ms.
+The open batch is a dict per space plus the deleted ranges (`_deleted_ranges`). It becomes one
+WriteBatch at commit, so a key written five times in a step is logged once. Measured with 1 KB
+values: put 0.15 us, get 5 us, commit of 32 rows 0.3 ms.
 
 Raw mode is always used, because rocksdict would otherwise unpickle data from disk.
 
@@ -69,7 +69,7 @@ _IDENTITY = _PREFIX[spaces.META] + b"store.identity"
 _RUN = _PREFIX[spaces.META] + b"store.run"
 
 # The spaces with store and ring metadata. A running node would not notice a loss in them.
-_OWN = (spaces.META, spaces.RING)
+_METADATA_SPACES = (spaces.META, spaces.RING)
 
 log = logging.getLogger("dynamo.storage")
 
@@ -95,20 +95,22 @@ class RocksStore:
         self._clock = monotonic if durability == "interval" else None
         self._interval_s = interval_ms / 1000
         self._synced_s = float("-inf")
-        self._lagging = False  # committed rows that no sync has covered yet
+        self._has_unsynced = False  # committed rows that no sync has covered yet
         self._reserve_bytes = reserve_bytes
         self._free: bool | None = None
         self._directory_error = ""
         self._failure = ""
         self._compaction: Compaction | None = None
         self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
-        self._cuts: list[tuple[int, bytes, bytes | None]] = []
+        self._deleted_ranges: list[tuple[int, bytes, bytes | None]] = []
         self._synced, self._unsynced = WriteOptions(), WriteOptions()
         self._synced.sync = True
-        self._told = False  # losses were reported, and the next synced commit settles them
+        self._losses_reported = (
+            False  # losses were reported, and the next synced commit settles them
+        )
         self._running = False  # opening has finished, so the flags (see `Store`) are final
-        self._hear: Callable[[int, bytes, bytes | None], None] | None = None
-        database, self._log_was_cut, self._repaired = _open(path)
+        self._listener: Callable[[int, bytes, bytes | None], None] | None = None
+        database, self._log_truncated, self._repaired = _open(path)
         self._attach(database)
         del database  # otherwise this reference would keep it open after a reopen
         self._open = True
@@ -137,31 +139,33 @@ class RocksStore:
         """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
         created = self._claim(cluster, node)
         last = json.loads(self.get(spaces.META, _RUN[1:]) or b"{}")
-        for space in _OWN:  # find corruption here, while the flags can still report it
+        for space in _METADATA_SPACES:  # find corruption here, while the flags can still report it
             for _ in self.scan(space):
                 pass
         run = self._run = StoreRun(self._path, self.durability, last, created)
-        run.unclean = run.unclean or self._log_was_cut or self._has_lost_own()
+        run.unclean = run.unclean or self._log_truncated or self._has_lost_metadata()
         run.undeleted = run.undeleted or self._repaired
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
         # Flags that no commit has acted on yet.
-        self._pending = self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
-        own = {_RUN: run.row(clean=False, pending=self._pending)}
+        self._flags_pending = (
+            self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
+        )
+        rows = {_RUN: run.row(clean=False, pending=self._flags_pending)}
         if self.get(spaces.META, _IDENTITY[1:]) is None:
             grouped = self.get(spaces.META, groups.IN_USE) is not None
-            own[_IDENTITY] = identity_row(cluster, node, grouped)
-        self._persist("a write", lambda: self._db.write(_batch_of(own), self._synced))
+            rows[_IDENTITY] = identity_row(cluster, node, grouped)
+        self._persist("a write", lambda: self._db.write(_batch_of(rows), self._synced))
         run.begin()
         clear_loss_marker(self._path)
 
     def _claim(self, cluster: str, node: str) -> bool:
         """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
-        found = self.get(spaces.META, _IDENTITY[1:])
-        if found is not None:
-            _check_identity(self._path, found, cluster, node)
+        row = self.get(spaces.META, _IDENTITY[1:])
+        if row is not None:
+            _check_identity(self._path, row, cluster, node)
             return False
-        if self._repaired or self._has_lost_own():
+        if self._repaired or self._has_lost_metadata():
             return False  # the identity row was lost
         # There is no identity row. An interrupted creation leaves no rows at all, because the first
         # batch holds the identity. Any rows here therefore belong to another program.
@@ -184,47 +188,47 @@ class RocksStore:
 
     def get(self, space: int, key: bytes) -> bytes | None:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         dirty = self._dirty[space]
         if key in dirty:
             return dirty[key]
-        if self._cuts and self._is_cut(space, key):
+        if self._deleted_ranges and self._is_range_deleted(space, key):
             return None
         try:
             value: bytes | None = self._rows.get(_PREFIX[space] + key)
             return value
         except Exception as error:
             why = str(error)
-        self._mend("a read", why, _PREFIX[space] + key)
+        self._repair("a read", why, _PREFIX[space] + key)
         return self.get(space, key)
 
     def put(self, space: int, key: bytes, value: bytes) -> None:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         assert type(key) is bytes, "keys are bytes"
         assert type(value) is bytes, "values are bytes"
         self._dirty[space][key] = value
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         self._dirty[space][key] = None
 
     def delete_range(self, space: int, start: bytes, end: bytes | None) -> None:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         if not check_range(start, end):
             return
         dirty = self._dirty[space]
         for key in [key for key in dirty if start <= key and (end is None or key < end)]:
             del dirty[key]
-        self._cuts.append((space, start, end))
+        self._deleted_ranges.append((space, start, end))
 
-    def _is_cut(self, space: int, key: bytes) -> bool:
+    def _is_range_deleted(self, space: int, key: bytes) -> bool:
         """Whether the open batch drops a range that holds `key`; writes since are in `_dirty`."""
         return any(
-            space == cut and start <= key and (end is None or key < end)
-            for cut, start, end in self._cuts
+            space == deleted_space and start <= key and (end is None or key < end)
+            for deleted_space, start, end in self._deleted_ranges
         )
 
     def scan(
@@ -235,20 +239,20 @@ class RocksStore:
         limit: int | None = None,
     ) -> Iterator[Row]:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         return pages(partial(self._page, space, end), start, limit)
 
     def scan_reverse(
         self, space: int, start: bytes, end: bytes, limit: int | None = None
     ) -> Iterator[Row]:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         return pages(partial(self._page_reverse, space, start), end, limit)
 
     def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
         """Up to `rows_max` rows before `end`, last first."""
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         if not check_range(start, end):
             return [], None
         bound = _bound(space, end)  # held here: see `_page`
@@ -271,7 +275,7 @@ class RocksStore:
         keep the directory locked after `close`.
         """
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         if not check_range(start, end):
             return [], None
         # With a bound, the iterator stops at `end`. Without one, it would walk every tombstone
@@ -283,7 +287,7 @@ class RocksStore:
             return self._merge(space, start, end, bound, rows_max)
         except Exception as error:
             why = str(error)  # keep only the text: the exception references the iterator
-        self._mend("a read", why, _PREFIX[space] + start)
+        self._repair("a read", why, _PREFIX[space] + start)
         return self._page(space, end, start, rows_max)
 
     def _merge(
@@ -297,30 +301,30 @@ class RocksStore:
     ) -> Page:
         options = ReadOptions()
         options.set_iterate_upper_bound(bound)
-        below = self._rows.iter(options)
-        above = self._dirty_between(space, start, end)
-        below.seek(_PREFIX[space] + start)
-        advance = _turn_around(below, bound) if reverse else below.next
+        iterator = self._rows.iter(options)
+        overlay = self._dirty_between(space, start, end)
+        iterator.seek(_PREFIX[space] + start)
+        advance = _seek_last(iterator, bound) if reverse else iterator.next
         precedes = operator.ge if reverse else operator.le
         if reverse:
-            above.reverse()
+            overlay.reverse()
         page: list[Row] = []
         size = 0
         while len(page) < rows_max and size < PAGE_BYTES:
-            key = _key_at(below)
-            if above and (key is None or precedes(above[-1][0], key)):
-                own, value = above.pop()
-                if own == key:
+            key = _key_at(iterator)
+            if overlay and (key is None or precedes(overlay[-1][0], key)):
+                batch_key, value = overlay.pop()
+                if batch_key == key:
                     advance()
                 if value is None:
                     continue
-                key = own
+                key = batch_key
             elif key is None:
                 return page, None
             else:
-                value = below.value()
+                value = iterator.value()
                 advance()
-                if self._cuts and self._is_cut(space, key):
+                if self._deleted_ranges and self._is_range_deleted(space, key):
                     continue
             page.append((key, value))
             size += len(key) + len(value)
@@ -339,7 +343,7 @@ class RocksStore:
 
     def write(self) -> bool:
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         if self.durability != "fsync" or not self._is_dirty():
             return False
         self._persist("a write", lambda: self._write(sync=False))
@@ -347,29 +351,29 @@ class RocksStore:
 
     def commit(self, sync: bool = False) -> None:
         if not self._open:
-            self._refuse()
-        if not (self._told or self._lagging or self._is_dirty()):
+            self._raise_closed()
+        if not (self._losses_reported or self._has_unsynced or self._is_dirty()):
             return  # a step of reads or acknowledgements
-        told, self._told = self._told, False
-        self._persist("a commit", lambda: self._write(sync or self._is_due()))
-        if told and not self._told and not self._lagging:
+        reported, self._losses_reported = self._losses_reported, False
+        self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
+        if reported and not self._losses_reported and not self._has_unsynced:
             self._losses.clear()
-        elif told:
-            self._told = True  # the core's response to some losses is not durable yet
+        elif reported:
+            self._losses_reported = True  # the core's response to some losses is not durable yet
 
     def _write(self, sync: bool) -> None:
         if self._is_dirty():
             self._db.write(self._batch(), self._synced if sync else self._unsynced)
-            self._pending = False
+            self._flags_pending = False
             for dirty in self._dirty:
                 dirty.clear()
-            self._cuts.clear()
+            self._deleted_ranges.clear()
             self._free = None
-        elif sync and self._lagging:
+        elif sync and self._has_unsynced:
             self._db.flush_wal(True)
-        elif not self._lagging:
+        elif not self._has_unsynced:
             return
-        self._lagging = not sync
+        self._has_unsynced = not sync
         if sync and self._clock is not None:
             self._synced_s = self._clock()
 
@@ -379,15 +383,15 @@ class RocksStore:
         self._attach(reopen_database(self._path))
 
     def _is_dirty(self) -> bool:
-        return bool(self._cuts) or any(self._dirty)
+        return bool(self._deleted_ranges) or any(self._dirty)
 
-    def _is_due(self) -> bool:
+    def _is_sync_due(self) -> bool:
         return self._clock is None or self._clock() - self._synced_s >= self._interval_s
 
     def _batch(self) -> WriteBatch:
         # Ranges go first: `_dirty` has only writes that are later or outside them.
         batch = WriteBatch(raw_mode=True)
-        for space, start, end in self._cuts:
+        for space, start, end in self._deleted_ranges:
             batch.delete_range(_PREFIX[space] + start, _bound(space, end))
         for prefix, dirty in zip(_PREFIX, self._dirty, strict=True):
             if not dirty:
@@ -399,7 +403,7 @@ class RocksStore:
                     batch[prefix + key] = value
         if groups.IN_USE in self._dirty[spaces.META]:
             batch[_IDENTITY] = identity_row(*self._owner, grouped=True)
-        if self._pending:
+        if self._flags_pending:
             # In the same batch as the node's response to the flags, so that neither exists alone.
             batch[_RUN] = self._run.row(clean=False, pending=False)
         return batch
@@ -410,10 +414,10 @@ class RocksStore:
         The copy has a different `place`, which marks it as possibly out of date.
         """
         if not self._open:
-            self._refuse()
-        if self._lagging:
+            self._raise_closed()
+        if self._has_unsynced:
             self._db.flush_wal(True)
-            self._lagging = False
+            self._has_unsynced = False
         try:
             Checkpoint(self._db).create_checkpoint(str(path))
         except Exception as error:
@@ -422,7 +426,7 @@ class RocksStore:
     def compact(self) -> Compaction:
         """Start a full compaction in the background, or return the one that is running."""
         if not self._open:
-            self._refuse()
+            self._raise_closed()
         if self._compaction is None or not self._compaction.running:
             self._compaction = Compaction(self._db, self._path)
         return self._compaction
@@ -433,13 +437,13 @@ class RocksStore:
     def has_free_space(self) -> bool:
         # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
         if not self._free:
-            self._free = self._has_room()
+            self._free = self._has_space()
         return self._free
 
     def directory_error(self) -> str:
         return self._directory_error
 
-    def _has_room(self) -> bool:
+    def _has_space(self) -> bool:
         try:
             disk = shutil.disk_usage(self._path)
         except OSError as error:
@@ -455,27 +459,27 @@ class RocksStore:
         tables, unflushed = stored_bytes(self._db)
         # Without space to flush the memtables, the store could neither continue nor reopen.
         size, free = tables + unflushed, disk.free - unflushed
-        self._pause(not can_compact(size, free))
+        self._pause_compactions(not can_compact(size, free))
         size_max = self._compaction.size_max if self._compaction else None
         return free >= reserve and (size_max is None or size + unflushed <= size_max)
 
-    def _pause(self, paused: bool) -> None:
+    def _pause_compactions(self, paused: bool) -> None:
         if paused is not self._paused:
             self._paused = paused
             with contextlib.suppress(Exception):  # the option applies even if it cannot be saved
                 self._db.set_options({"disable_auto_compactions": str(paused).lower()})
 
-    def is_cramped(self) -> bool:
+    def compactions_paused(self) -> bool:
         """Whether RocksDB's own compactions are paused, because they could fill the disk."""
-        self._free = self._has_room()
+        self._free = self._has_space()
         return bool(self._paused)
 
     # --- Corruption ------------------------------------------------------------------------------
 
     def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
-        self._hear = listener
+        self._listener = listener
         for gap in self._losses.gaps:
-            self._tell(gap)
+            self._report_loss(gap)
 
     def _persist(self, what: str, write: Callable[[], None]) -> None:
         """Write to the database, recovering from an earlier background error if necessary.
@@ -492,48 +496,48 @@ class RocksStore:
                 waited = True
                 self._reopen()
             else:
-                self._mend(what, why)
+                self._repair(what, why)
 
-    def _mend(self, what: str, why: str, near: bytes = b"") -> None:
+    def _repair(self, what: str, why: str, near: bytes = b"") -> None:
         """Drop the unreadable rows and continue. Raises StoreFailed for any other kind of error."""
-        also = ""
+        repair_error = ""
         try:
             table, gap = self._losses.prepare(self._db, why, near)
             self._detach()
             install_repaired(self._path, table)
             self._attach(reopen_database(self._path))
         except Unrepairable as error:
-            also = str(error)
+            repair_error = str(error)
             if corrupt_table(why):
                 request_repair(self._path, why)
         except Exception as error:
-            also = str(error) or repr(error)
-        if also:
-            raise self._fail(what, why if also in why else f"{why}; {also}")
-        about = {"data": {"table": table, "why": why}}
+            repair_error = str(error) or repr(error)
+        if repair_error:
+            raise self._fail(what, why if repair_error in why else f"{why}; {repair_error}")
+        extra = {"data": {"table": table, "why": why}}
         if gap is None:
-            log.warning("corrected a flipped bit in a table", extra=about)
+            log.warning("corrected a flipped bit in a table", extra=extra)
             return
-        log.error("dropped an unreadable part of a table", extra=about)
+        log.error("dropped an unreadable part of a table", extra=extra)
         self._drop_stale(gap)
-        if self._running and _is_own(gap):
+        if self._running and _is_metadata(gap):
             raise self._fail(what, f"{why}; the store's metadata is lost")
-        if self._hear is not None:
-            self._tell(gap)
+        if self._listener is not None:
+            self._report_loss(gap)
 
     def _drop_stale(self, gap: Gap) -> None:
         for key in gap.stale:
             self._dirty[key[0]].setdefault(key[1:], None)
 
-    def _has_lost_own(self) -> bool:
-        return any(map(_is_own, self._losses.gaps))
+    def _has_lost_metadata(self) -> bool:
+        return any(map(_is_metadata, self._losses.gaps))
 
-    def _tell(self, gap: Gap) -> None:
-        assert self._hear is not None
+    def _report_loss(self, gap: Gap) -> None:
+        assert self._listener is not None
         for space, start, end in ranges(gap):
-            if space not in _OWN:
-                self._hear(space, start, end)
-        self._told = True
+            if space not in _METADATA_SPACES:
+                self._listener(space, start, end)
+        self._losses_reported = True
 
     # --- Closing ---------------------------------------------------------------------------------
 
@@ -548,7 +552,7 @@ class RocksStore:
         """Write the open batch and the clean shutdown record in one synced write."""
 
         def write() -> None:
-            pending = self._pending and not self._is_dirty()
+            pending = self._flags_pending and not self._is_dirty()
             batch = self._batch() if self._is_dirty() else WriteBatch(raw_mode=True)
             batch[_RUN] = self._run.row(clean=True, pending=pending)
             self._db.write(batch, self._synced)
@@ -582,7 +586,7 @@ class RocksStore:
             self._run.fail()
         return StoreFailed(self._failure)
 
-    def _refuse(self) -> NoReturn:
+    def _raise_closed(self) -> NoReturn:
         if self._failure:
             raise StoreFailed(self._failure)
         raise StoreError(f"the store in {self._path} is closed")
@@ -593,25 +597,25 @@ def _bound(space: int, end: bytes | None) -> bytes:
     return _PREFIX_END[space] if end is None else _PREFIX[space] + end
 
 
-def _key_at(below: Any) -> bytes | None:
+def _key_at(iterator: Any) -> bytes | None:
     """The key under the iterator, None at the end; raises if it stopped for any other reason."""
-    key: bytes | None = below.key()
+    key: bytes | None = iterator.key()
     if key is None:
-        below.status()
+        iterator.status()
         return None
     return key[1:]
 
 
-def _turn_around(below: Any, bound: bytes) -> Callable[[], None]:
+def _seek_last(iterator: Any, bound: bytes) -> Callable[[], None]:
     """Move an iterator from its range's first row to the last, and return how to step back.
 
     In rocksdict 0.3.29, `set_iterate_lower_bound` sets the upper bound. Stepping back therefore
     ends at the first row, because it would otherwise walk all tombstones below the range.
     """
-    first = _key_at(below)
+    first = _key_at(iterator)
     if first is not None:
-        below.seek_to_last()
-    return lambda: below.seek(bound) if _key_at(below) == first else below.prev()
+        iterator.seek_to_last()
+    return lambda: iterator.seek(bound) if _key_at(iterator) == first else iterator.prev()
 
 
 def _batch_of(rows: dict[bytes, bytes]) -> WriteBatch:
@@ -628,8 +632,8 @@ def _open(path: Path) -> Opened:
     return open_database(path, may_have_torn_log(path))
 
 
-def _is_own(gap: Gap) -> bool:
-    return any(space in _OWN for space, _, _ in ranges(gap))
+def _is_metadata(gap: Gap) -> bool:
+    return any(space in _METADATA_SPACES for space, _, _ in ranges(gap))
 
 
 def identity_row(cluster: str, node: str, grouped: bool) -> bytes:
@@ -638,8 +642,8 @@ def identity_row(cluster: str, node: str, grouped: bool) -> bytes:
     return json.dumps({"format": version, "cluster": cluster, "node": node}).encode()
 
 
-def _check_identity(path: Path, found: bytes, cluster: str, node: str) -> None:
-    identity = json.loads(found)
+def _check_identity(path: Path, row: bytes, cluster: str, node: str) -> None:
+    identity = json.loads(row)
     if identity["format"] > FORMAT:
         raise StoreMismatch(
             f"{path} was written in format {identity['format']}, but this version reads only up "

@@ -331,7 +331,7 @@ def test_full_disk_is_reported_and_leaves_no_files(
 def test_the_summary_counts_ranges_that_it_does_not_list(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ranges = [("n1", offline.Missing(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
+    ranges = [("n1", offline.MissingRange(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
     missing = UnreadableData(rows=9, ranges=ranges, uncounted=[], older=0, any=True)
     command._print_summary(Shell(False, None, None), SalvageTotals(), missing, None)
     assert "and 2 more ranges" in capsys.readouterr().err

@@ -50,7 +50,7 @@ def test_groups_across_an_upgrade_and_a_downgrade(release, tmp_path, monkeypatch
             with pytest.raises(dynamo.ConfigurationError, match="n3 runs an older version"):
                 list(group.range())
         ring.stop("n1")
-        assert offline.look(store_of("n1"), spaces.META)[1].get(groups.IN_USE) is None
+        assert offline.read_space(store_of("n1"), spaces.META)[1].get(groups.IN_USE) is None
         ring.start("n1")
         restart("n3", ROOT)
         ring.wait_converged(timeout=60)
@@ -75,7 +75,7 @@ def test_groups_across_an_upgrade_and_a_downgrade(release, tmp_path, monkeypatch
                 assert len(list(group.range())) == 51
             finally:
                 node.kill()
-        assert offline.look(store, spaces.OBJECTS)[1] == {}
+        assert offline.read_space(store, spaces.OBJECTS)[1] == {}
         restart("n3", ROOT)
         ring.wait_converged(timeout=60)
         assert [entry.key for entry in group.range(r="all", reverse=True, limit=2)] == [50, 49]

@@ -141,14 +141,14 @@ def test_interrupted_opening_of_a_copy_is_completed_by_the_next(
     with ring(tmp_path / "shop") as opened:
         fill(opened, "real")
     play = shutil.copytree(tmp_path / "shop", tmp_path / "play")
-    handed_over, done = rehome.hand_over, []
+    handed_over, done = rehome.reassign, []
 
     def stop_at_the_third(*arguments: Any) -> None:
         if len(done) == 2:
             raise KeyboardInterrupt
         done.append(handed_over(*arguments))
 
-    monkeypatch.setattr(rehome, "hand_over", stop_at_the_third)
+    monkeypatch.setattr(rehome, "reassign", stop_at_the_third)
     with pytest.raises(KeyboardInterrupt):
         ring(play).open()
     monkeypatch.undo()

@@ -36,7 +36,7 @@ class FakeStore:
     def disk_bytes(self):
         return self.size
 
-    def is_cramped(self):
+    def compactions_paused(self):
         return self.cramped
 
     def has_free_space(self):

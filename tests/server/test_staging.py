@@ -22,7 +22,7 @@ from dynamo.server import rehome
 from dynamo.server.config import load
 from dynamo.server.keyring import RingSecret, replace_ring_secret
 from dynamo.storage import open_store
-from dynamo.storage.offline import look
+from dynamo.storage.offline import read_space
 from tests.nemesis import twins
 from tests.support.commands import run_json, run_text
 from tests.support.ports import port_ranges
@@ -126,11 +126,11 @@ def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
     staging = Site(tmp_path / "staging", capsys, *(["--secure"] if real.key else []))
     staging.restore(saved)
     for name in NAMES:
-        cluster, rows = look(staging.folder / name, RING)
+        cluster, rows = read_space(staging.folder / name, RING)
         assert cluster == load(Path(staging.file(name)), os.environ).label
         found = [msgspec.msgpack.decode(row) for key, row in rows.items() if key[:2] == b"n/"]
         assert {port for record in found for port in record[2:4]} < staging.ports
-        assert b"place" not in look(staging.folder / name, META)[1], "it would ask there"
+        assert b"place" not in read_space(staging.folder / name, META)[1], "it would ask there"
     try:
         staging.start()
         before = {key: ["real"] for key in ORDERS[1:]} | {"cart": ["left", "right"]}
@@ -212,7 +212,7 @@ def test_nodes_restored_on_separate_machines_derive_the_same_new_secret(
         )
         assert told["own_ring"] is True
         secrets.append((machine / "cluster.secret").read_text())
-        store = open_store(machine / name, "fsync", look(machine / name, RING)[0], name)
+        store = open_store(machine / name, "fsync", read_space(machine / name, RING)[0], name)
         assert (store.unclean, store.fresh) == (True, False), "new actors, and no evidence"
         store.close()
         assert (machine / "cluster.secret").stat().st_mode & 0o777 == 0o600

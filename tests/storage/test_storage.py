@@ -835,7 +835,7 @@ def test_unscanned_space_does_not_accumulate_deleted_keys() -> None:
         if number >= 100:
             store.delete(IDS, b"%d" % (number - 100))
         store.commit()
-    assert len(store._moved[IDS]) < 2_500
+    assert len(store._unsorted[IDS]) < 2_500
     assert len(rows(store, IDS)) == 100
 
 
@@ -998,7 +998,7 @@ def damaged_store() -> MemoryStore:
     for number in range(8):
         store.put(OBJECTS, b"%d" % number, b"value %d" % number)
     store.commit()
-    store.damage(OBJECTS, b"2", b"5")
+    store.corrupt_range(OBJECTS, b"2", b"5")
     return store
 
 

@@ -220,10 +220,10 @@ def _stored_differences(settings: Settings) -> list[str]:
     from dynamo.core.base.spaces import RING
     from dynamo.core.cluster import fixed_settings
     from dynamo.storage import StoreError
-    from dynamo.storage.offline import look
+    from dynamo.storage.offline import read_space
 
     try:
-        label, rows = look(settings.data_dir, RING)
+        label, rows = read_space(settings.data_dir, RING)
     except StoreError:  # the node repairs or reports this when it starts
         return []
     if label != settings.label:

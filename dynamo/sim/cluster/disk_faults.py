@@ -60,7 +60,7 @@ class DiskFaults:
 
     def block(self, name: str, space: int, start: bytes, end: bytes | None, compacts: str) -> None:
         disk = self._world.hosts[name].disk
-        disk.damage(space, start, end)
+        disk.corrupt_range(space, start, end)
         disk.compacts = compacts or disk.compacts
         if space != EXPIRY:  # that index can be rebuilt from the rows
             self.note_loss(name)

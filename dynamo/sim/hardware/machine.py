@@ -33,7 +33,7 @@ from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.network import Frame
 from dynamo.storage.contract import StoreFailed
-from dynamo.storage.memory import Damage, MemoryStore
+from dynamo.storage.memory import CorruptRange, MemoryStore
 
 NEVER_MS = 1 << 60
 
@@ -122,14 +122,14 @@ class Disk(MemoryStore):
 
     # --- faults ---------------------------------------------------------------------------------
 
-    def _meets(self, space: int, key: bytes, value: bytes | None) -> bool:
+    def _detect_corruption(self, space: int, key: bytes, value: bytes | None) -> bool:
         # A checker's reads detect nothing.
-        return self.stepping and super()._meets(space, key, value)
+        return self.stepping and super()._detect_corruption(space, key, value)
 
-    def _mend(self, damage: Damage) -> None:
+    def _drop_corrupt(self, corrupt: CorruptRange) -> None:
         for changes in self._unsynced:
-            self._forget_old(changes, damage)
-        super()._mend(damage)
+            self._drop_from_undo(changes, corrupt)
+        super()._drop_corrupt(corrupt)
 
     def fail_reads(self) -> None:
         """Make the node's next row read fail, which stops the store (S3)."""
@@ -192,7 +192,7 @@ class Disk(MemoryStore):
 
     def still_rotten(self) -> bool:
         """Return whether the disk has an undetected corrupt row."""
-        if any(self.unreadable(x.loss[0], key) for x in self._damaged for key in x.rows):
+        if any(self.unreadable(x.loss[0], key) for x in self._corrupt_ranges for key in x.rows):
             return True
         if self.rotten:
             for (space, key), record in list(self.rotten.items()):
@@ -204,7 +204,8 @@ class Disk(MemoryStore):
         """Whether an object or hint row is in an unreadable block."""
         value = self._rows[space].get(key) if space in (OBJECTS, HINTS) else None
         return value is not None and any(
-            damage.loss[0] == space and damage.rows.get(key) is value for damage in self._damaged
+            corrupt.loss[0] == space and corrupt.rows.get(key) is value
+            for corrupt in self._corrupt_ranges
         )
 
     def forget(self, space: int, key: bytes) -> None:
@@ -246,7 +247,7 @@ class Disk(MemoryStore):
             record = read(space, storage_key)
             if record is None or (self.rotten and not intact(storage_key, record)):
                 continue
-            if self._damaged and self.unreadable(space, storage_key):
+            if self._corrupt_ranges and self.unreadable(space, storage_key):
                 continue
             body = record[CHECKSUM_BYTES:]
             objects.append(body if space == OBJECTS else decode_hint(body).obj)

@@ -59,7 +59,7 @@ def test_lost_key_range_is_restored_from_other_replicas(met_by):
     before = {key: hand.record("n2", key) for key in keys}
     partition = hand.partition(keys[0])
     lost = [key for key in keys if hand.partition(key) == partition]
-    hand.stores["n2"].damage(OBJECTS, *partition_bounds(hand, keys[0]))
+    hand.stores["n2"].corrupt_range(OBJECTS, *partition_bounds(hand, keys[0]))
     if met_by == "commit":
         hand.stores["n2"].compact()
         hand.run(1)
@@ -83,7 +83,7 @@ def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     a, b, c = hand.owners(key)
     hand.isolate(b)
     hand.run(400)
-    hand.stores[b].damage(OBJECTS, *partition_bounds(hand, key))
+    hand.stores[b].corrupt_range(OBJECTS, *partition_bounds(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
     assert isinstance(answer, m.Failed), "an existing key must not be reported as absent"
     assert not hand.nodes[b].replica.identity.counts_toward_r(hand.partition(key))
@@ -98,7 +98,7 @@ def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
     key = keys[0]
     (owner,) = hand.owners(key)
     lost = [other for other in keys if hand.partition(other) == hand.partition(key)]
-    hand.stores[owner].damage(OBJECTS, *partition_bounds(hand, key))
+    hand.stores[owner].corrupt_range(OBJECTS, *partition_bounds(hand, key))
     assert hand.read(owner, key, ms=2) == []
     assert isinstance(hand.put(owner, "new", key=key), m.PutOk)
     assert hand.read(owner, key, ms=2) == ["new"]
@@ -123,7 +123,7 @@ def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
 def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     hand, keys = filled()
     store = hand.stores["n2"]
-    store.damage(OBJECTS, *partition_bounds(hand, keys[0]))
+    store.corrupt_range(OBJECTS, *partition_bounds(hand, keys[0]))
     store.compact()
     assert hand.nodes["n2"].replica.has_lost_rows
     hand.kill("n2")
@@ -141,7 +141,7 @@ def test_keys_lost_while_stopped_are_counted_from_saved_merkle_trees():
     store = hand.stores["n1"]
     store.close()
     store.crash()
-    store.damage(OBJECTS, *partition_bounds(hand, keys[0]))
+    store.corrupt_range(OBJECTS, *partition_bounds(hand, keys[0]))
     store.compact()
     hand.start("n1")
     hand.run(60)
@@ -160,7 +160,7 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     while trees.rebuilding[0].at <= storage_keys[0]:
         hand.run(1)
     assert storage_keys[100] < trees.rebuilding[0].at < storage_keys[500]
-    hand.stores["n1"].damage(OBJECTS, storage_keys[100], storage_keys[500])
+    hand.stores["n1"].corrupt_range(OBJECTS, storage_keys[100], storage_keys[500])
     settled(hand)
     left = {storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)}
     assert trees.tree(0).rows == len(left)
@@ -170,7 +170,7 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
 def test_loss_of_all_rows_is_repaired():
     hand, keys = filled(partitions=64)
     before = {key: hand.record("n3", key) for key in keys}
-    hand.stores["n3"].damage(OBJECTS, *ALL)
+    hand.stores["n3"].corrupt_range(OBJECTS, *ALL)
     hand.read("n3", keys[0], ms=100)
     settled(hand, 3_000)
     assert {key: hand.record("n3", key) for key in keys} == before
@@ -182,7 +182,7 @@ def test_write_after_row_loss_uses_a_new_actor_and_overwrites_nothing():
     a = hand.owners(key)[0]
     hand.isolate(a)
     hand.run(400)
-    hand.stores[a].damage(OBJECTS, *partition_bounds(hand, key))
+    hand.stores[a].corrupt_range(OBJECTS, *partition_bounds(hand, key))
     assert isinstance(hand.put(a, "beside", key=key, mode=m.BLIND, w=1, ms=60), m.PutOk)
     hand.heal()
     settled(hand)
@@ -199,7 +199,7 @@ def test_write_in_a_lost_hint_is_restored_by_anti_entropy(found_by):
     hand.run(400)
     hand.put(a, "v")
     assert hand.hints(spare) == 1
-    hand.stores[spare].damage(HINTS, *ALL)
+    hand.stores[spare].corrupt_range(HINTS, *ALL)
     if found_by != "delivery":
         hand.stores[spare].compact()
     if found_by == "start":
@@ -218,7 +218,7 @@ def test_tombstones_are_collected_after_the_expiry_index_is_lost():
     for key in keys[:5]:
         hand.delete(hand.owners(key)[0], f"gone-{key}", key=key)
     for name in hand.names:
-        hand.stores[name].damage(EXPIRY, *ALL)
+        hand.stores[name].corrupt_range(EXPIRY, *ALL)
         hand.stores[name].compact()
     hand.run(100)
     for node in hand.nodes.values():
@@ -233,7 +233,7 @@ def test_interrupted_expiry_index_rebuild_completes_at_startup():
     hand, keys = filled(10, nodes=1)
     hand.delete("n1", "gone", key=keys[0])
     store = hand.stores["n1"]
-    store.damage(EXPIRY, *ALL)
+    store.corrupt_range(EXPIRY, *ALL)
     store.compact()
     hand.nodes["n1"].lost_rows.run()
     store.commit()
@@ -245,7 +245,7 @@ def test_retry_is_not_applied_again_after_put_ids_are_lost():
     hand, keys = filled(5)
     hand.put("n1", "first", put_id="p1")
     hand.put("n1", "second", put_id="p2")
-    hand.stores["n1"].damage(IDS, *ALL)
+    hand.stores["n1"].corrupt_range(IDS, *ALL)
     hand.stores["n1"].compact()
     hand.run(2)
     hand.kill("n1")
@@ -262,7 +262,7 @@ def test_corrupt_key_stays_unreadable_after_its_quarantine_record_is_lost():
     store, storage_key = hand.stores["n1"], hand.storage_key(keys[0])
     store.put(OBJECTS, storage_key, b"rot" + store.get(OBJECTS, storage_key))
     assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
-    store.damage(CORRUPT, *ALL)
+    store.corrupt_range(CORRUPT, *ALL)
     store.compact()
     hand.run(2)
     hand.kill("n1")
@@ -276,7 +276,7 @@ def test_lost_merkle_trees_are_rebuilt_from_rows():
     store = hand.stores["n1"]
     store.close()
     store.crash()
-    store.damage(TREES, *partition_bounds(hand, keys[0]))
+    store.corrupt_range(TREES, *partition_bounds(hand, keys[0]))
     hand.start("n1")
     settled(hand)
     assert hand.nodes["n1"].replica.trees.rows == len(keys)
@@ -293,7 +293,7 @@ def test_increment_is_not_applied_twice_after_the_coordinator_loses_its_row():
     first, *_ = hand.held
     hand.hold = never
     hand.update(a, cv.COUNTER, increment, put_id="p3", ms=4)
-    hand.stores[a].damage(OBJECTS, *ALL)
+    hand.stores[a].corrupt_range(OBJECTS, *ALL)
     hand.stores[a].compact()
     hand.flying.append(first)
     hand.held.clear()
@@ -344,7 +344,7 @@ def test_incoming_replica_that_loses_rows_resyncs_before_the_switch():
 
     hand.go(*goal, via=new)
     hand.until(lambda: rows(new) == rows(hand.b))
-    hand.stores[new].damage(OBJECTS, *ALL)
+    hand.stores[new].corrupt_range(OBJECTS, *ALL)
     hand.stores[new].compact()
     hand.until(lambda: hand.ownership(new).phase == SWITCHED)
     assert rows(new) == rows(hand.b)

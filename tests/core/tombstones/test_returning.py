@@ -42,7 +42,7 @@ def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], 
 def test_losing_the_deletion_log_does_not_resurrect_keys():
     hand = ring_with_removed(("n5",), 1)
     for name in hand.rest:
-        hand.stores[name].damage(PURGED, b"", None)
+        hand.stores[name].corrupt_range(PURGED, b"", None)
         hand.stores[name].compact()
     hand.reunite()
     via = hand.rest[-1]
