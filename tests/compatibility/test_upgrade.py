@@ -38,8 +38,10 @@ KEYS = [f"key{number}" for number in range(20)]
 def holds_what_was_written(kv: Any) -> None:
     """See `release1`."""
     for bucket, keys in release1.WRITTEN.items():
-        found = {key: sorted(kv.bucket(bucket).read(key).siblings, key=str) for key in keys}
-        assert found == keys
+        siblings_by_key = {
+            key: sorted(kv.bucket(bucket).read(key).siblings, key=str) for key in keys
+        }
+        assert siblings_by_key == keys
     assert {key: kv.counter(key).value for key in release1.COUNTERS} == release1.COUNTERS
     assert kv.set("tags").value == release1.TAGS
     properties = kv.bucket("last").properties()
@@ -78,7 +80,7 @@ def test_data_and_hints_written_by_an_earlier_release_are_intact(old: Path, tmp_
 def test_a_rolling_upgrade_and_a_partial_downgrade_lose_nothing(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there_and_back(old, monkeypatch)
+    upgrade_and_downgrade(old, monkeypatch)
 
 
 def check_stored_ring(path: Path) -> None:
@@ -96,7 +98,7 @@ def check_stored_ring(path: Path) -> None:
             assert (kv["plain"], kv["siblings"], kv.counter("hits").value) == ("new", "one", 43)
 
 
-def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
+def upgrade_and_downgrade(old: Path, patch: pytest.MonkeyPatch) -> Load:
     """Upgrade five old nodes one at a time under load, and then downgrade two of them."""
 
     def run(code: Path) -> None:
@@ -216,8 +218,8 @@ def test_old_and_current_clients_and_nodes_share_a_key(
         new("blind", key, "R")
         for item in range(3):
             assert new("put", key, item) is True, "never refused because of siblings"
-        found = old("read", key)
-        assert {"L", "R", 2} <= set(found), "and nobody has read them"
+        reply = old("read", key)
+        assert {"L", "R", 2} <= set(reply), "and nobody has read them"
         assert old("resolve", key, "both") is True
         assert new("read", key) == ["both"]
 
@@ -264,10 +266,10 @@ def test_rolling_upgrade_under_load_preserves_counters(
 def test_upgrade_and_downgrade_across_bucket_properties_lose_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there_and_back(code_of(BEFORE_PROPERTIES, tmp_path), monkeypatch)
+    upgrade_and_downgrade(code_of(BEFORE_PROPERTIES, tmp_path), monkeypatch)
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         revision = sys.argv[1] if len(sys.argv) > 1 else BEFORE_PROPERTIES
-        print(there_and_back(code_of(revision, Path(folder)), patch))
+        print(upgrade_and_downgrade(code_of(revision, Path(folder)), patch))

@@ -159,8 +159,8 @@ def packed(store: MemoryStore) -> dict[str, dict[str, str]]:
 
 def unpacked(rows: dict[str, dict[str, str]]) -> MemoryStore:
     store = MemoryStore()
-    for space, found in rows.items():
-        for key, value in found.items():
+    for space, space_rows in rows.items():
+        for key, value in space_rows.items():
             store.put(int(space), bytes.fromhex(key), bytes.fromhex(value))
     store.commit()
     return store

@@ -36,16 +36,16 @@ with dynamo.local(nodes=3, durability="memory") as ring, ring.client() as kv:
 
 
 def compiled_modules() -> set[str]:
-    found = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", "import builder; print(*builder.compiled_files())"],
         cwd=BUILDER.parent, capture_output=True, text=True, check=True,
     )  # fmt: skip
-    return set(found.stdout.split())
+    return set(process.stdout.split())
 
 
 def classes(path: Path) -> list[ast.ClassDef]:
-    found = ast.walk(ast.parse(path.read_text("utf-8")))
-    return [node for node in found if isinstance(node, ast.ClassDef)]
+    nodes = ast.walk(ast.parse(path.read_text("utf-8")))
+    return [node for node in nodes if isinstance(node, ast.ClassDef)]
 
 
 def test_what_is_to_be_compiled_is_there() -> None:

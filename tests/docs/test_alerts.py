@@ -83,7 +83,7 @@ ILL = {
 }
 
 
-def told(instead: dict[str, str]) -> list[dict[str, str]]:
+def scraped_series(instead: dict[str, str]) -> list[dict[str, str]]:
     """Return the series that Prometheus scrapes when the first node reports `instead`."""
     series = []
     for node in NODES:
@@ -102,7 +102,7 @@ def fired(instead: dict[str, str], expected: list[str], folder: Path) -> str:
         "eval_time": f"{MINUTES - 1}m",
         "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected],
     }
-    case = {"interval": "1m", "input_series": told(instead), "promql_expr_test": [firing]}
+    case = {"interval": "1m", "input_series": scraped_series(instead), "promql_expr_test": [firing]}
     page = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": [case]}
     (folder / "test.yaml").write_text(yaml.safe_dump(page), "utf-8")
     assert PROMTOOL is not None

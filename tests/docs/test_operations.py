@@ -34,7 +34,7 @@ METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")
 
 
 @pytest.fixture
-def figures(tmp_path: Path) -> NodeMetrics:
+def node_metrics(tmp_path: Path) -> NodeMetrics:
     """The metrics of a node that has not been started."""
     settings = write_settings(tmp_path, free_ports(4), False, "")
     made = Node(
@@ -45,30 +45,32 @@ def figures(tmp_path: Path) -> NodeMetrics:
     return NodeMetrics(settings, made, RequestStats(10_000))
 
 
-def exported(figures: NodeMetrics) -> dict[str, str]:
+def exported(node_metrics: NodeMetrics) -> dict[str, str]:
     """Name -> type, as Prometheus sees them."""
-    lines = format_metrics(figures.report()["metrics"]).splitlines()
+    lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
     return dict(line.split(" ")[2:4] for line in lines if line.startswith("# TYPE "))
 
 
-def test_the_page_has_every_metric_that_a_node_exports_and_no_other(figures: NodeMetrics) -> None:
+def test_the_page_has_every_metric_that_a_node_exports_and_no_other(
+    node_metrics: NodeMetrics,
+) -> None:
     listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE, re.MULTILINE)
     assert len(listed) == len(set(listed))
-    assert sorted(listed) == sorted(exported(figures))
+    assert sorted(listed) == sorted(exported(node_metrics))
 
 
-def test_names_follow_the_conventions(figures: NodeMetrics) -> None:
-    for name, kind in exported(figures).items():
+def test_names_follow_the_conventions(node_metrics: NodeMetrics) -> None:
+    for name, kind in exported(node_metrics).items():
         assert name.endswith("_total") == (kind == "counter"), name
 
 
-def test_alerts_use_only_existing_metrics_and_outcomes(figures: NodeMetrics) -> None:
+def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics) -> None:
     (rules,) = (
         yaml.safe_load(block.text)["groups"][0]["rules"]
         for block in blocks(PAGE)
         if block.text.startswith("groups:")
     )
-    names = exported(figures)
+    names = exported(node_metrics)
     assert len(rules) > 10
     for rule in rules:
         assert set(rule) <= {"alert", "expr", "for", "annotations"}
@@ -80,12 +82,14 @@ def test_alerts_use_only_existing_metrics_and_outcomes(figures: NodeMetrics) -> 
             assert set(outcomes.split("|")) <= set(OUTCOMES)
 
 
-def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: NodeMetrics) -> None:
-    node = figures._node
+def test_label_cardinality_is_bounded_and_the_rest_is_summed(node_metrics: NodeMetrics) -> None:
+    node = node_metrics._node
     counts = {f"n{number}": number for number in range(1, 101)}
     status = node.inspection.status() | {"hints": counts, "hint_bytes": counts}
     node.inspection.status = lambda: status  # type: ignore[method-assign]
-    families: dict[str, Any] = {name: found for name, *_, found in figures.report()["metrics"]}
+    families: dict[str, Any] = {
+        name: samples for name, *_, samples in node_metrics.report()["metrics"]
+    }
     hints = {labels["home"]: value for labels, value in families["dynamo_hints"]}
     assert len(hints) == NAMED_MAX + 1
     assert hints["n100"] == 100
@@ -93,19 +97,19 @@ def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: NodeMetric
 
 
 def test_metrics_are_cached_for_one_second(
-    figures: NodeMetrics, monkeypatch: pytest.MonkeyPatch
+    node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1_000.0]
     monkeypatch.setattr("dynamo.server.metrics.time.monotonic", lambda: now[0])
-    first = figures.report()
+    first = node_metrics.report()
     now[0] += 0.9
-    assert figures.report() is first
+    assert node_metrics.report() is first
     now[0] += 0.2
-    assert figures.report() is not first
+    assert node_metrics.report() is not first
 
 
-def test_node_that_is_not_ready_reports_why(figures: NodeMetrics) -> None:
-    report = figures.report()  # it has not heard from any peer yet
+def test_node_that_is_not_ready_reports_why(node_metrics: NodeMetrics) -> None:
+    report = node_metrics.report()  # it has not heard from any peer yet
     assert report["ready"] is False
     assert report["why"] == "n1 has not heard from another node of its ring yet"
 

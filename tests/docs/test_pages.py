@@ -30,8 +30,8 @@ def test_the_examples_of_a_page_run(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     text = page.read_text("utf-8")
-    found = run(text, slow=False, name=page.name)
-    for variable, shown in found.items():
+    outcome = run(text, slow=False, name=page.name)
+    for variable, shown in outcome.items():
         if variable.startswith("shown"):  # output that the page displays
             assert f"{shown}\n" in [block.text for block in blocks(text)]
 
@@ -78,13 +78,13 @@ def test_links_resolve_and_every_page_is_reachable_from_readme() -> None:
     while waiting:
         page = waiting.pop()
         for target, anchor in LINK.findall(page.read_text("utf-8")):
-            found = (page.parent / target).resolve() if target else page
-            assert found.exists(), f"{page.name}: {target}"
-            if found.suffix == ".md":
-                assert not anchor or anchor in anchors(found), f"{page.name}: {target}#{anchor}"
-                if found not in reached:
-                    reached.add(found)
-                    waiting.append(found)
+            linked = (page.parent / target).resolve() if target else page
+            assert linked.exists(), f"{page.name}: {target}"
+            if linked.suffix == ".md":
+                assert not anchor or anchor in anchors(linked), f"{page.name}: {target}#{anchor}"
+                if linked not in reached:
+                    reached.add(linked)
+                    waiting.append(linked)
     assert {*PAGES} <= reached
 
 

@@ -92,8 +92,8 @@ z = x
 
 
 def test_blocks_are_found_with_their_lines_and_marks() -> None:
-    found = [(block.language, block.line, block.mark) for block in blocks(SAMPLE)]
-    assert found == [
+    parsed = [(block.language, block.line, block.mark) for block in blocks(SAMPLE)]
+    assert parsed == [
         ("sh", 4, ""),
         ("python", 8, ""),
         ("python", 14, "not run: needs another machine"),

@@ -27,9 +27,9 @@ def rows(page: str, heading: str) -> list[list[str]]:
 
 def number(text: str) -> int:
     """Parse a quantity such as "1,024 bytes", "4 MiB" or "2^62 - 1"."""
-    found = re.fullmatch(r"([\d,]+)(?:\^(\d+))?(?: - (\d+))?(?: (\w+))?", text)
-    assert found, f"not a quantity: {text}"
-    base, power, less, unit = found.groups()
+    match = re.fullmatch(r"([\d,]+)(?:\^(\d+))?(?: - (\d+))?(?: (\w+))?", text)
+    assert match, f"not a quantity: {text}"
+    base, power, less, unit = match.groups()
     return (int(base.replace(",", "")) ** int(power or 1) - int(less or 0)) * UNITS.get(unit, 1)
 
 

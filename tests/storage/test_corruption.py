@@ -447,7 +447,7 @@ def cut(name: str, share: float) -> Callable[[Path], None]:
 
 def blot_log(path: Path) -> None:
     (log,) = (file for file in path.glob("*.log") if file.stat().st_size)
-    damaged_store.blot(log, log.stat().st_size // 2, PAGE)
+    damaged_store.overwrite(log, log.stat().st_size // 2, PAGE)
 
 
 @pytest.fixture(scope="module")
@@ -488,9 +488,9 @@ def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
         if store is not None:
             store.close(clean=False)
         del store
-        again, losses = damaged_store.open_it(kill.leave())
+        again, losses = damaged_store.open_with_losses(kill.leave())
         try:
-            damaged_store.judge(killed, again, losses)
+            damaged_store.check_rows(killed, again, losses)
             damaged_store.use(again)
         except (AssertionError, StoreError) as error:
             raise AssertionError(f"killed at {kill.where}") from error
@@ -506,8 +506,8 @@ def test_get_of_the_first_or_last_row_of_a_lost_block_reports_the_loss(
 ) -> None:
     def damaged() -> tuple[Any, list[damaged_store.Loss]]:
         path = killed.copy(tmp_path / "n1")
-        damaged_store.blot(damaged_store.tables(path)[-1], 50_000)
-        return damaged_store.open_it(path)
+        damaged_store.overwrite(damaged_store.tables(path)[-1], 50_000)
+        return damaged_store.open_with_losses(path)
 
     store, losses = damaged()
     left = dict(store.scan(OBJECTS))
@@ -526,11 +526,11 @@ def test_truncated_table_keeps_the_rows_after_a_corrupt_page(
 ) -> None:
     path = killed.copy(tmp_path / "n1")
     table = damaged_store.tables(path)[-1]
-    damaged_store.blot(table, 8_192, PAGE)
+    damaged_store.overwrite(table, 8_192, PAGE)
     damaged_store.flip(table, 40_000)
     os.truncate(table, table.stat().st_size - 100)
-    store, losses = damaged_store.open_it(path)
-    assert 0 < damaged_store.judge(killed, store, losses) < 100
+    store, losses = damaged_store.open_with_losses(path)
+    assert 0 < damaged_store.check_rows(killed, store, losses) < 100
     damaged_store.use(store)
     store.close()
 
@@ -540,7 +540,7 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
 ) -> None:
     """The store's identity rows are in such tables and have no checksum of their own."""
     path = tmp_path / "n1"
-    store, _ = damaged_store.open_it(path)
+    store, _ = damaged_store.open_with_losses(path)
     store.put(OBJECTS, b"key", b"value")
     store.commit()
     store._db.flush()
@@ -551,8 +551,8 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
         for table in copy.glob("*.sst"):
             damaged_store.flip(table, at)
         for file in copy.glob("MANIFEST-*"):
-            damaged_store.blot(file, 0, PAGE)
-        again, _ = damaged_store.open_it(copy)
+            damaged_store.overwrite(file, 0, PAGE)
+        again, _ = damaged_store.open_with_losses(copy)
         assert again.get(OBJECTS, b"key") in (b"value", None)
         assert again.unclean
         again.close()
@@ -560,7 +560,7 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
 
 def test_flipped_bit_in_deleted_rows_does_not_fail_the_store(tmp_path: Path) -> None:
     """Only a compaction encounters it; no read does."""
-    store, losses = damaged_store.open_it(tmp_path / "n1")
+    store, losses = damaged_store.open_with_losses(tmp_path / "n1")
     for number in range(2_000):
         store.put(TREES, b"%04d" % number, random.Random(number).randbytes(50))
     store.commit()
@@ -579,13 +579,13 @@ def test_flipped_bit_in_the_manifest_does_not_prevent_table_repair(
     killed: damaged_store.Rows, tmp_path: Path
 ) -> None:
     path = killed.copy(tmp_path / "n1")
-    store, losses = damaged_store.open_it(path)
+    store, losses = damaged_store.open_with_losses(path)
     damaged_store.use(store)  # compact now, so that the table corrupted below is not replaced
     for file in path.glob("MANIFEST-*"):
         damaged_store.flip(file, 30)
     live = [path / table["name"].lstrip("/") for table in store._db.live_files()]
-    damaged_store.blot(max(live, key=lambda table: table.stat().st_size), 50_000)
-    assert 0 < damaged_store.judge(killed, store, losses) < 60
+    damaged_store.overwrite(max(live, key=lambda table: table.stat().st_size), 50_000)
+    assert 0 < damaged_store.check_rows(killed, store, losses) < 60
     store.close()
 
 
@@ -646,7 +646,7 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
         found = (path / name / "data").glob("*.sst")
         tables.append(max(found, key=lambda table: table.stat().st_size))
     damaged_store.flip(tables[0], 20_000)
-    damaged_store.blot(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
+    damaged_store.overwrite(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
     os.truncate(tables[2], tables[2].stat().st_size * 9 // 10)
     with dynamo.local(nodes=5, path=path) as ring:
         pids = {name: ring._process(name).pid for name in ring.nodes}

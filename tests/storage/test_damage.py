@@ -23,7 +23,16 @@ from dynamo.storage.losses import LOSSES_FILE
 from dynamo.storage.repair.bit_flips import flipped_bit, repair_log
 from dynamo.storage.repair.blocks import DRAFT
 from dynamo.storage.rocks import RocksStore
-from tests.support.damaged_store import KEYS, Rows, blot, flip, judge, open_it, tables, use
+from tests.support.damaged_store import (
+    KEYS,
+    Rows,
+    check_rows,
+    flip,
+    open_with_losses,
+    overwrite,
+    tables,
+    use,
+)
 
 pytestmark = pytest.mark.thorough
 
@@ -57,8 +66,8 @@ def test_flipped_bit_in_a_table_loses_no_data(rows: Rows, tmp_path: Path) -> Non
     for at in (*places, size - 400, size - 1_000, size - 3_000):  # the last three are in the index
         path = rows.copy(tmp_path / "n1")
         flip(tables(path)[-1], at, 1 << rng.randrange(8))
-        store, losses = open_it(path)
-        assert judge(rows, store, losses) == 0, f"at {at:,} of {size:,}"
+        store, losses = open_with_losses(path)
+        assert check_rows(rows, store, losses) == 0, f"at {at:,} of {size:,}"
         assert (losses, store.unclean) == ([], False)
         use(store)
         store.close()
@@ -73,8 +82,8 @@ def test_flipped_bit_in_a_metadata_file_loses_no_data(
         path = rows.copy(tmp_path / "n1")
         (file,) = path.glob(f"{name}*")
         flip(file, rng.randrange(file.stat().st_size), 1 << rng.randrange(8))
-        store, losses = open_it(path)
-        assert judge(rows, store, losses) == 0
+        store, losses = open_with_losses(path)
+        assert check_rows(rows, store, losses) == 0
         assert (losses, store.unclean) == ([], False)
         store.close()
 
@@ -101,10 +110,10 @@ def test_flipped_bit_anywhere_in_a_log_is_corrected(tmp_path: Path) -> None:
 
 def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
-    blot(tables(path)[-1], 100_000)
-    store, losses = open_it(path)
+    overwrite(tables(path)[-1], 100_000)
+    store, losses = open_with_losses(path)
     assert losses == [], "the block has not been read yet"
-    missing = judge(rows, store, losses)
+    missing = check_rows(rows, store, losses)
     assert 0 < missing < 60
     assert {space for space, _, _ in losses} == {OBJECTS}
     assert not store.unclean
@@ -113,7 +122,7 @@ def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_pa
     assert [file.suffix for file in (path / "damaged").iterdir()] == [".bad"], (
         "the file is kept for an operator"
     )
-    store, losses = open_it(path)
+    store, losses = open_with_losses(path)
     assert losses == [], "the loss is not reported again after a commit"
     assert store.get(OBJECTS, b"newer") == b"2"
     store.close()
@@ -121,23 +130,23 @@ def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_pa
 
 def test_corruption_found_by_a_compaction_does_not_fail_commits(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
-    blot(tables(path)[-1], 100_000)
-    store, losses = open_it(path)
+    overwrite(tables(path)[-1], 100_000)
+    store, losses = open_with_losses(path)
     use(store)
     assert len(losses) == 1
-    assert 0 < judge(rows, store, losses) < 60
+    assert 0 < check_rows(rows, store, losses) < 60
     store.close()
 
 
 def test_loss_is_reported_again_until_the_next_commit(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
-    blot(tables(path)[-1], 100_000)
-    store, losses = open_it(path)
-    missing = judge(rows, store, losses)
+    overwrite(tables(path)[-1], 100_000)
+    store, losses = open_with_losses(path)
+    missing = check_rows(rows, store, losses)
     store.close(clean=False)
-    store, again = open_it(path)
+    store, again = open_with_losses(path)
     assert again == losses
-    assert judge(rows, store, again) == missing
+    assert check_rows(rows, store, again) == missing
     store.put(OBJECTS, b"new", b"1")
     store.commit()
     assert not (path / LOSSES_FILE).exists()
@@ -148,9 +157,9 @@ def test_lost_row_does_not_uncover_an_older_version(rows: Rows, tmp_path: Path) 
     """The smaller table has the newest rows and the deletions."""
     for at in range(2_000, tables(rows.path)[0].stat().st_size * 3 // 4, 18_000):
         path = rows.copy(tmp_path / "n1")
-        blot(tables(path)[0], at)
-        store, losses = open_it(path)
-        assert judge(rows, store, losses) > 0
+        overwrite(tables(path)[0], at)
+        store, losses = open_with_losses(path)
+        assert check_rows(rows, store, losses) > 0
         assert not store.unclean
         store.close()
 
@@ -172,8 +181,8 @@ def test_table_from_an_earlier_release_is_repaired(
     monkeypatch.setattr(database, "_table_options", options)
     path = old.copy(tmp_path / "n1")
     flip(tables(path)[-1], 100_000)
-    store, losses = open_it(path)
-    assert 0 < judge(old, store, losses) < 60
+    store, losses = open_with_losses(path)
+    assert 0 < check_rows(old, store, losses) < 60
     use(store)
     store.close()
 
@@ -182,18 +191,18 @@ def test_corrupt_metadata_fails_the_store_and_makes_the_next_start_unclean(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "n1"
-    store, _ = open_it(path)
+    store, _ = open_with_losses(path)
     for number in range(4_000):
         store.put(META, b"x%04d" % number, random.Random(number).randbytes(100))
     store.commit()
     store._db.flush()
     (table,) = tables(path)
-    blot(table, table.stat().st_size // 2)
+    overwrite(table, table.stat().st_size // 2)
     with pytest.raises(StoreFailed, match="metadata is lost"):
         list(store.scan(META))
     store.close()
     rocks._stopped.clear()
-    store, losses = open_it(path)
+    store, losses = open_with_losses(path)
     assert (store.unclean, losses) == (True, [])
     assert 3_900 < len(list(store.scan(META))) < 4_000
     store.close()
@@ -205,8 +214,8 @@ def test_truncated_table_keeps_its_remaining_rows(rows: Rows, tmp_path: Path, sh
     table = tables(path)[-1]
     with table.open("r+b") as handle:
         handle.truncate(int(table.stat().st_size * share))
-    store, losses = open_it(path)
-    assert judge(rows, store, losses) <= KEYS * (1.05 - share)
+    store, losses = open_with_losses(path)
+    assert check_rows(rows, store, losses) <= KEYS * (1.05 - share)
     assert store.unclean
     use(store)
     store.close()
@@ -217,7 +226,7 @@ def test_truncated_manifest_loses_no_table(rows: Rows, tmp_path: Path, share: fl
     for killed in (False, True):
         path = rows.copy(tmp_path / "n1")
         if killed:  # the log then has rows newer than all tables
-            store, _ = open_it(path)
+            store, _ = open_with_losses(path)
             store.put(OBJECTS, b"new", b"1")
             store.commit()
             shutil.copytree(path, tmp_path / "killed")
@@ -227,8 +236,8 @@ def test_truncated_manifest_loses_no_table(rows: Rows, tmp_path: Path, share: fl
         (manifest,) = path.glob("MANIFEST*")
         with manifest.open("r+b") as handle:
             handle.truncate(int(manifest.stat().st_size * share))
-        store, losses = open_it(path)
-        assert judge(rows, store, losses) == 0
+        store, losses = open_with_losses(path)
+        assert check_rows(rows, store, losses) == 0
         assert store.get(OBJECTS, b"new") == (b"1" if killed else None)
         store.close()
 
@@ -238,16 +247,16 @@ def test_missing_metadata_file_loses_no_rows(rows: Rows, tmp_path: Path, name: s
     path = rows.copy(tmp_path / "n1")
     (file,) = path.glob(f"{name}*")
     file.unlink()
-    store, losses = open_it(path)
-    assert judge(rows, store, losses) == 0
+    store, losses = open_with_losses(path)
+    assert check_rows(rows, store, losses) == 0
     store.close()
 
 
 def test_missing_table_loses_only_its_rows(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
     tables(path)[0].unlink()
-    store, losses = open_it(path)
-    assert judge(rows, store, losses) < KEYS // 2
+    store, losses = open_with_losses(path)
+    assert check_rows(rows, store, losses) < KEYS // 2
     assert (store.unclean, store.undeleted) == (True, True)
     store.close()
 
@@ -256,31 +265,31 @@ def test_crash_during_table_repair_loses_no_further_rows(
     rows: Rows, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = rows.copy(tmp_path / "n1")
-    blot(tables(path)[-1], 100_000)
+    overwrite(tables(path)[-1], 100_000)
 
     def dies(*_: Any) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
         patch.setattr("dynamo.storage.rocks.install_repaired", dies)
-        store, losses = open_it(path)
+        store, losses = open_with_losses(path)
         with pytest.raises(KeyboardInterrupt):
             list(store.scan(OBJECTS))
         assert (path / DRAFT).exists()
         store.close(clean=False)
-    store, losses = open_it(path)
-    assert 0 < judge(rows, store, losses) < 60
+    store, losses = open_with_losses(path)
+    assert 0 < check_rows(rows, store, losses) < 60
     store.close()
 
 
 def test_lost_hints_are_reported_under_the_hints_space(tmp_path: Path) -> None:
     path = tmp_path / "n1"
-    store, _ = open_it(path)
+    store, _ = open_with_losses(path)
     for number in range(2_000):
         store.put(HINTS, b"%04d" % number, random.Random(number).randbytes(100))
     store.close()
-    blot(tables(path)[-1], 100_000)
-    store, losses = open_it(path)
+    overwrite(tables(path)[-1], 100_000)
+    store, losses = open_with_losses(path)
     left = len(list(store.scan(HINTS)))
     assert 1_950 < left < 2_000
     assert [space for space, _, _ in losses] == [HINTS]
@@ -299,7 +308,7 @@ def harm(path: Path, rng: random.Random, how: str) -> str:
     if how == "flip":
         flip(chosen, at, 1 << rng.randrange(8))
     elif how == "blot":
-        blot(chosen, at // 512 * 512, rng.choice((512, 4_096, 20_000)))
+        overwrite(chosen, at // 512 * 512, rng.choice((512, 4_096, 20_000)))
     else:
         with chosen.open("r+b") as handle:
             handle.truncate(at)
@@ -312,8 +321,8 @@ def try_any(rows: Rows, path: Path, how: str, count: int) -> None:
         rows.copy(path)
         what = harm(path, rng, how)
         try:
-            store, losses = open_it(path)
-            judge(rows, store, losses)
+            store, losses = open_with_losses(path)
+            check_rows(rows, store, losses)
             use(store)
             store.close()
         except Exception as error:

@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
 from dynamo.storage import contract, open_store
-from tests.support.damaged_store import Rows, blot, judge, open_it, tables
+from tests.support.damaged_store import Rows, check_rows, open_with_losses, overwrite, tables
 
 
 @pytest.mark.parametrize("durability", ["memory", "interval"])
@@ -37,11 +37,11 @@ def test_a_reverse_scan_is_the_forward_scan_reversed(durability, tmp_path, monke
 def test_a_reverse_scan_reports_a_corrupt_block_and_continues(tmp_path):
     rows = Rows(tmp_path / "n1")
     table = tables(rows.path)[-1]
-    blot(table, table.stat().st_size // 2)
-    store, losses = open_it(rows.path)
+    overwrite(table, table.stat().st_size // 2)
+    store, losses = open_with_losses(rows.path)
     assert not losses
     found = list(store.scan_reverse(OBJECTS, b"", b"\xff"))
     assert losses
     assert found == list(store.scan(OBJECTS))[::-1]
-    assert judge(rows, store, losses) > 0
+    assert check_rows(rows, store, losses) > 0
     store.close()

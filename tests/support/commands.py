@@ -20,8 +20,8 @@ def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
     out, err = capsys.readouterr()
     assert err == ""
     assert out.count("\n") == 1
-    told: dict[str, Any] = json.loads(out)
-    return told
+    report: dict[str, Any] = json.loads(out)
+    return report
 
 
 def run_text(capsys: Out, *argv: str, code: int = exits.OK) -> tuple[str, str]:

@@ -48,7 +48,7 @@ class Rows:
         return path
 
 
-def open_it(path: Path) -> tuple[Any, list[Loss]]:
+def open_with_losses(path: Path) -> tuple[Any, list[Loss]]:
     store, losses = open_store(path, "fsync", "ring", "n1"), []
     store.report_losses(lambda *loss: losses.append(loss))
     return store, losses
@@ -56,8 +56,8 @@ def open_it(path: Path) -> tuple[Any, list[Loss]]:
 
 def tables(path: Path) -> list[Path]:
     """Return the SST files with rows, smallest first, without the one for the shutdown record."""
-    found = sorted(path.glob("*.sst"), key=lambda table: table.stat().st_size)
-    return [table for table in found if table.stat().st_size > 10_000]
+    by_size = sorted(path.glob("*.sst"), key=lambda table: table.stat().st_size)
+    return [table for table in by_size if table.stat().st_size > 10_000]
 
 
 def flip(file: Path, at: int, bit: int = 1) -> None:
@@ -68,13 +68,13 @@ def flip(file: Path, at: int, bit: int = 1) -> None:
         handle.write(bytes([byte ^ bit]))
 
 
-def blot(file: Path, at: int, size: int = 512) -> None:
+def overwrite(file: Path, at: int, size: int = 512) -> None:
     with file.open("r+b") as handle:
         handle.seek(at)
         handle.write(bytes(min(size, file.stat().st_size - at)))
 
 
-def judge(rows: Rows, store: Any, losses: list[Loss]) -> int:
+def check_rows(rows: Rows, store: Any, losses: list[Loss]) -> int:
     """Return the number of missing keys, and check that no corruption went unreported.
 
     A missing key must lie in a reported range, unless the store is flagged `unclean`. A stale value
@@ -83,17 +83,17 @@ def judge(rows: Rows, store: Any, losses: list[Loss]) -> int:
     scanned = dict(store.scan(OBJECTS))
     missing = 0
     for key, value in rows.truth.items():
-        found = store.get(OBJECTS, key)
-        assert scanned.get(key) == found, "get and scan disagree"
-        if found is None:
+        stored = store.get(OBJECTS, key)
+        assert scanned.get(key) == stored, "get and scan disagree"
+        if stored is None:
             missing += 1
-            told = any(
+            reported = any(
                 space == OBJECTS and start <= key and (end is None or key < end)
                 for space, start, end in losses
             )
-            assert told or store.unclean, f"{key!r} is missing, but no loss was reported"
+            assert reported or store.unclean, f"{key!r} is missing, but no loss was reported"
         else:
-            assert found == value or store.unclean, f"{key!r} is stale, but this was not reported"
+            assert stored == value or store.unclean, f"{key!r} is stale, but this was not reported"
     for key in rows.deleted:
         assert store.get(OBJECTS, key) is None or store.undeleted, f"{key!r} was resurrected"
     return missing

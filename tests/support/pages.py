@@ -41,7 +41,7 @@ class Block(NamedTuple):
 
 def blocks(markdown: str) -> list[Block]:
     """Return all fenced blocks. A block's mark is on the last non-empty line above its fence."""
-    found: list[Block] = []
+    parsed: list[Block] = []
     lines = markdown.splitlines()
     at = 0
     above = ""
@@ -55,9 +55,9 @@ def blocks(markdown: str) -> list[Block]:
         assert end is not None, f"line {at + 1}: this block is never closed"
         mark = MARK.match(above)
         text = "\n".join(lines[at + 1 : end]) + "\n"
-        found.append(Block(fence[1], at + 2, text, mark[1] if mark else ""))
+        parsed.append(Block(fence[1], at + 2, text, mark[1] if mark else ""))
         at, above = end + 1, ""
-    return found
+    return parsed
 
 
 def programs(markdown: str, slow: bool) -> list[Block]:

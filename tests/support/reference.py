@@ -61,23 +61,21 @@ ENDS = re.compile(r"\n{3,}")
 def page() -> str:
     """The whole page."""
     classes = [(name, getattr(dynamo, name)) for name in dynamo.__all__]
-    classes = [
-        (name, found) for name, found in classes if inspect.isclass(found) and name not in CALLS
-    ]
-    errors = [(name, found) for name, found in classes if issubclass(found, Exception)]
-    others = [(name, found) for name, found in classes if (name, found) not in errors]
+    classes = [(name, cls) for name, cls in classes if inspect.isclass(cls) and name not in CALLS]
+    errors = [(name, cls) for name, cls in classes if issubclass(cls, Exception)]
+    others = [(name, cls) for name, cls in classes if (name, cls) not in errors]
     handles = [
         (name, getattr(crdts, name)) for name in ("Counter", "Set", "Register", "Flag", "Map")
     ]
     parts = [HEAD, "## Functions\n"]
     parts += [entry(f"dynamo.{name}", getattr(dynamo, name)) for name in CALLS]
-    for title, found in (
+    for title, cls in (
         ("Classes", others),
         ("CRDTs", handles),
         ("Errors", errors),
     ):
         parts.append(f"## {title}\n")
-        parts += [section(name, each) for name, each in found]
+        parts += [section(name, each) for name, each in cls]
     parts.append("## Merge functions, in `dynamo.merge`\n")
     parts += [entry(name, getattr(merge, name)) for name in merge.__all__]
     for title, module in (("Administration", dynamo.admin), ("Test utilities", dynamo.testing)):
@@ -87,46 +85,46 @@ def page() -> str:
     return ENDS.sub("\n\n", "\n".join(parts))
 
 
-def section(name: str, found: type) -> str:
+def section(name: str, cls: type) -> str:
     """Document a class, with its own members and those inherited from internal base classes."""
-    parts = [f"### {name}\n", paragraphs(found)]
-    bases = [base for base in found.__mro__[1:] if base.__name__ in dynamo.__all__]
-    if bases and bases[0] is not found:
+    parts = [f"### {name}\n", paragraphs(cls)]
+    bases = [base for base in cls.__mro__[1:] if base.__name__ in dynamo.__all__]
+    if bases and bases[0] is not cls:
         parts.append(f"Inherits from `{bases[0].__name__}`.\n")
     known = {name for base in bases for name, _ in public(base)}
     twin = getattr(dynamo, name.removeprefix("Async"), None)
-    if twin is not found and inspect.isclass(twin):
+    if twin is not cls and inspect.isclass(twin):
         parts.append(f"Has the same methods as `{twin.__name__}`.\n")
         known |= {name for name, _ in public(twin)}
-    parts += [entry(each, value) for each, value in public(found) if each not in known]
+    parts += [entry(each, value) for each, value in public(cls) if each not in known]
     return "\n".join(parts)
 
 
-def public(found: Any) -> Iterator[tuple[str, Any]]:
+def public(obj: Any) -> Iterator[tuple[str, Any]]:
     """Yield the documented public methods and properties in alphabetical order."""
-    for name, value in inspect.getmembers(found):
+    for name, value in inspect.getmembers(obj):
         is_call = inspect.isroutine(value) and inspect.isfunction(inspect.unwrap(value))
         shown = is_call or isinstance(value, property) or inspect.ismethod(value)
         if shown and not name.startswith("_") and inspect.getdoc(value):
             yield name, value
 
 
-def entry(name: str, found: Any) -> str:
+def entry(name: str, obj: Any) -> str:
     """A function, method or property."""
-    if isinstance(found, property):
-        return f"**`{name}`**\n\n{paragraphs(found)}"
-    signature = inspect.signature(found)
+    if isinstance(obj, property):
+        return f"**`{name}`**\n\n{paragraphs(obj)}"
+    signature = inspect.signature(obj)
     kept = [
         each.replace(annotation=inspect.Parameter.empty)
         for each in signature.parameters.values()
         if each.name != "self"
     ]
     shown = OBJECT.sub("=...", str(inspect.Signature(kept)))
-    return f"**`{name}{shown}`**\n\n{paragraphs(found)}"
+    return f"**`{name}{shown}`**\n\n{paragraphs(obj)}"
 
 
-def paragraphs(found: Any) -> str:
-    return (inspect.getdoc(found) or "") + "\n"
+def paragraphs(obj: Any) -> str:
+    return (inspect.getdoc(obj) or "") + "\n"
 
 
 if __name__ == "__main__":

@@ -49,10 +49,10 @@ def copy_of(ring: Ring, name: str) -> Path:
     shutil.copytree(ring.path / name, target)
     ring.start(name)
     text = (target / "node.toml").read_text()
-    found = [
+    matches = [
         line.split(":")[1].strip('"') for line in text.splitlines()[:9] if "127.0.0.1:" in line
     ]
-    for port, fresh in zip(found, free_ports(2), strict=True):
+    for port, fresh in zip(matches, free_ports(2), strict=True):
         text = text.replace(f":{port}", f":{fresh}")
     (target / "node.toml").write_text(text)
     return target / "node.toml"
@@ -90,11 +90,11 @@ def test_clone_next_to_its_original_refuses_requests_and_is_reported(tmp_path, c
                 for call in (lambda: lost.put("k1", "ghost"), lambda: lost.get("k1")):
                     with pytest.raises(dynamo.DynamoError, match="n3 runs twice"):
                         call()
-            found = run_json(capsys, "doctor", "--url", ring.url, code=exits.UNHEALTHY)
-            assert original in json.dumps(found)
-            assert copy in json.dumps(found)
-            told = words(capsys, "status", "--url", f"dynamo://{copy}")
-            assert f"{copy} IS NOT n3" in told
+            report = run_json(capsys, "doctor", "--url", ring.url, code=exits.UNHEALTHY)
+            assert original in json.dumps(report)
+            assert copy in json.dumps(report)
+            output = words(capsys, "status", "--url", f"dynamo://{copy}")
+            assert f"{copy} IS NOT n3" in output
             words(capsys, "aside", "--url", f"dynamo://{copy}", code=exits.ABSENT)
             for log in (folder / "n3" / "node.log", folder / "n3-copy" / "copy.log"):
                 lines = [
@@ -130,8 +130,8 @@ def test_unmounted_data_disk_is_reported(tmp_path, capsys):
         (folder / "n2" / "data").rename(folder / "unmounted")
         ring.start("n2")
         for command, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
-            told = words(capsys, command, "--url", ring.url, code=code)
-            assert "n2 started with an empty data directory" in told
+            output = words(capsys, command, "--url", ring.url, code=code)
+            assert "n2 started with an empty data directory" in output
         assert "the data directory is empty" in (folder / "n2" / "node.log").read_text()
         assert kv.get_many(KEYS).found == dict.fromkeys(KEYS, "real")
         ring.stop("n2")

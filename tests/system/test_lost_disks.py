@@ -111,10 +111,10 @@ class Load:
         return True
 
     def _judge(self, key: str, siblings: list[Any], allowed: list[Any], when: str) -> None:
-        found = list(siblings) or [ABSENT]
-        if any(value not in allowed for value in found):
+        values = list(siblings) or [ABSENT]
+        if any(value not in allowed for value in values):
             what = "came back" if allowed == [ABSENT] else "lost"
-            self.wrong.append(f"{what}, {when}: {key} is {found}, expected {allowed}")
+            self.wrong.append(f"{what}, {when}: {key} is {values}, expected {allowed}")
 
     def check(self) -> None:
         """Check every key on all of its replicas."""
@@ -157,11 +157,11 @@ def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
     if kind != "wiped":
         shutil.copytree(copy, data)
     if kind.endswith("untold"):
-        pass_for_the_same(data)
+        fake_original_identity(data)
     ring.start(name)
 
 
-def pass_for_the_same(data: Path) -> None:
+def fake_original_identity(data: Path) -> None:
     """Make a copy look like the original directory, as a rolled-back volume does."""
     store = open_database(data, False)[0]
     run = json.loads(store[rocks._RUN])

@@ -128,9 +128,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         ip("netns", "del", f"dy{os.getpid()}-probe")
     except subprocess.CalledProcessError as error:
         pytest.skip(f"network namespaces are unavailable: {error.stderr.decode().strip()}")
-    found = Machines(tmp_path, 4)
-    yield found
-    found.close()
+    network = Machines(tmp_path, 4)
+    yield network
+    network.close()
 
 
 def test_authentication_join_and_removal_on_four_machines(

@@ -205,14 +205,14 @@ def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
             before, had = owners(ring), copied(ring)
             plan = ring.change(joins(*newcomers), CHANGE_S)
             grown = owners(ring)
-            brought = check_figures(ring, before, grown, rows, had)
+            brought = check_results(ring, before, grown, rows, had)
             assert plan["moves"] == moved(before, grown)
             assert 0.8 * brought < plan["bytes"] < 1.25 * brought, (
                 "the plan's size estimate is wrong"
             )
             had, kept = copied(ring), left_over(ring, ring.nodes)
             ring.leave("n1", "n2", newcomers[1], newcomers[2], timeout=CHANGE_S)
-            check_figures(ring, grown, owners(ring), rows, had, kept)
+            check_results(ring, grown, owners(ring), rows, had, kept)
             load.stop()
         print(load)
         check_whole(ring)
@@ -230,8 +230,8 @@ async def read_back(ring: Ring, cities: dict[str, Any]) -> None:
     """Read every city from all of its replicas."""
     async with ring.async_client() as kv:
         for batch in records.batches(cities, 1_000):
-            found = await kv.get_many(batch, r="all", timeout=30, raise_on_error=True)
-            assert found.found == batch
+            fetched = await kv.get_many(batch, r="all", timeout=30, raise_on_error=True)
+            assert fetched.found == batch
 
 
 def copied(ring: Ring) -> dict[str, tuple[int, int]]:
@@ -241,7 +241,7 @@ def copied(ring: Ring) -> dict[str, tuple[int, int]]:
     return {name: (x.get("copied_rows", 0), x.get("copied_bytes", 0)) for name, x in stats.items()}
 
 
-def check_figures(
+def check_results(
     ring: Ring,
     before: list[tuple[str, ...]],
     after: list[tuple[str, ...]],
@@ -306,7 +306,7 @@ def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
     with local(nodes=5) as ring, ring.client(timeout=30) as kv:
         kv.put_many(dict.fromkeys(keys, "before"), raise_on_error=True)
         ring.partition({"n5"})
-        told = alone(ring, "n5", keys)
+        acknowledged = write_while_isolated(ring, "n5", keys)
         with pytest.raises(ChangeFailed, match="leave"):  # a running node must leave instead
             ring.remove("n4")
         assert soon(lambda: seen_down(ring, "n5"))
@@ -327,23 +327,25 @@ def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
         if disk == "with its disk":
             assert soon(lambda: not ask(ring, "roots", ["n5"])["n5"]["roots"]), "n5 still has rows"
             ring.wait_converged(REST_S)
-            found = {key: kv.read(key, r="all").siblings for key in told}
-            assert {key: told[key] in values for key, values in found.items()} == dict.fromkeys(
-                told, True
-            )
+            siblings = {key: kv.read(key, r="all").siblings for key in acknowledged}
+            assert {
+                key: acknowledged[key] in values for key, values in siblings.items()
+            } == dict.fromkeys(acknowledged, True)
 
 
-def alone(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
+def write_while_isolated(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
     """Write to an isolated node with w=1. Return the acknowledged values by key."""
-    told = {}
+    acknowledged = {}
     with ring.client(via=name, timeout=3) as kv:
         for key in keys:
             with suppress(dynamo.OperationError):  # a rejection is acceptable
                 kv.put(key, f"{key} on its side", w=1, context=None)
-                told[key] = f"{key} on its side"
+                acknowledged[key] = f"{key} on its side"
     table = owners(ring)
-    assert any(name in table[partition_of(full_key(b"default", key.encode()), 64)] for key in told)
-    return told
+    assert any(
+        name in table[partition_of(full_key(b"default", key.encode()), 64)] for key in acknowledged
+    )
+    return acknowledged
 
 
 def seen_down(ring: Ring, name: str) -> bool:
@@ -406,13 +408,13 @@ def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
 def test_scans_during_partition_moves_return_every_key_once() -> None:
     keys = {f"k{at}" for at in range(1_500)}
     over = threading.Event()
-    found: list[list[str]] = []
+    scans: list[list[str]] = []
     errors: list[BaseException] = []
 
     def walk(kv: dynamo.Client) -> None:
         try:
             while not over.is_set():
-                found.append([str(entry.key) for entry in kv.scan()])
+                scans.append([str(entry.key) for entry in kv.scan()])
         except BaseException as error:
             errors.append(error)
 
@@ -429,7 +431,7 @@ def test_scans_during_partition_moves_return_every_key_once() -> None:
             thread.join(60)
             assert not thread.is_alive()
     assert errors == []
-    assert len(found) >= 2
-    for names in found:
+    assert len(scans) >= 2
+    for names in scans:
         assert len(names) == len(keys)
         assert set(names) == keys

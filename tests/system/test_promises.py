@@ -44,9 +44,9 @@ def test_all_cities_are_read_back_after_two_nodes_are_killed():
             assert ring.status()["hints"] == 0
             for at in range(0, len(keys), 1000):
                 some = keys[at : at + 1000]
-                found = (await kv.get_many(some, r=3, timeout=30, raise_on_error=True)).found
+                values = (await kv.get_many(some, r=3, timeout=30, raise_on_error=True)).found
                 for key in some:
-                    assert json.loads(found[key]) == records[key]
+                    assert json.loads(values[key]) == records[key]
 
     with dynamo.local(nodes=5) as ring:
         asyncio.run(load_and_read(ring))
@@ -137,8 +137,8 @@ def test_killing_all_nodes_under_load_loses_no_acknowledged_write():
             ring.start(name)
         ring.wait_converged(timeout=60)
         with ring.client(timeout=30) as kv:
-            found = kv.get_many(acknowledged, r=3, raise_on_error=True).found
-        assert found == acknowledged
+            values = kv.get_many(acknowledged, r=3, raise_on_error=True).found
+        assert values == acknowledged
 
 
 def test_put_with_w_all_is_acknowledged_by_the_replicas_of_its_key():
