@@ -8,8 +8,8 @@ import os
 import sys
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
-from .feeding import FOUND, Figures, feed
-from .targets import TARGETS
+from tests.fuzz.feeding import FOUND, Figures, feed
+from tests.fuzz.targets import TARGETS
 
 FINE, BROKEN, INTERRUPTED = 0, 1, 130
 PARTS = 8  # batches per target, so that progress is visible

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
-from .mutation import pack, wrong
-from .targets import TARGETS
+from tests.fuzz.mutation import pack, wrong
+from tests.fuzz.targets import TARGETS
 
 FOUND = Path(__file__).with_name("found.jsonl")
 HUNG_S = 30  # per input; a ring needs one or two seconds for its messages

@@ -16,11 +16,10 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from tests.fuzz import traffic
+from tests.fuzz.mutation import bent
 from tests.support.client_fakes import TAG, failed, ring_is
 from tests.support.manual_ring import ManualRing
-
-from . import traffic
-from .mutation import bent
 
 ALIKE = 0.4  # share of messages that are valid but arrive out of order
 EVENTS_MAX, PENDING_MAX = 1_000, 200

@@ -28,9 +28,8 @@ from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.context import peek
 from dynamo.server.config import ConfigError, load
-
-from . import rings, traffic
-from .mutation import pack
+from tests.fuzz import rings, traffic
+from tests.fuzz.mutation import pack
 
 unpack = msgspec.msgpack.decode
 HEAD = b"dy\x01\0"

@@ -12,8 +12,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from . import mixes
-from .run import Plan, Result, play, replay
+from tests.nemesis import mixes
+from tests.nemesis.run import Plan, Result, play, replay
 
 VALID, INVALID, USAGE, INTERRUPTED = 0, 1, 2, 130
 SHOWN_MAX = 20

@@ -18,9 +18,8 @@ from pathlib import Path
 from typing import ClassVar
 
 import dynamo
-
-from .history import Loss, now_us
-from .machines import Machines
+from tests.nemesis.history import Loss, now_us
+from tests.nemesis.machines import Machines
 
 CONVERGED_S = 1.0  # time per attempt to see replicas converge before a disk loses data
 PAGE = 4_096

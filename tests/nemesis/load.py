@@ -22,9 +22,8 @@ from typing import Any
 import msgspec
 
 import dynamo
-
-from .history import ALONE, LOYAL, text_of
-from .notes import Notes, watch
+from tests.nemesis.history import ALONE, LOYAL, text_of
+from tests.nemesis.notes import Notes, watch
 
 KEYS = 24  # shared by all users
 MERGED = 3  # number of counters, and of sets

@@ -28,8 +28,7 @@ from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.lifecycle import REQUEST_S
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 from dynamo.embedded.ring import Ring
-
-from .links import Command, How
+from tests.nemesis.links import Command, How
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PRELOAD = Path(__file__).resolve().parent / "preload"

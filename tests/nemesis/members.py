@@ -9,10 +9,9 @@ from contextlib import suppress
 
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.client.errors import DynamoError
-
-from .faults import Fault, Impossible, await_equal
-from .history import Loss, now_us
-from .links import SOURCES_MAX
+from tests.nemesis.faults import Fault, Impossible, await_equal
+from tests.nemesis.history import Loss, now_us
+from tests.nemesis.links import SOURCES_MAX
 
 NODES_MAX = 6
 NAMES_MAX = SOURCES_MAX - 1  # over the whole run; one more may be joining

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import NamedTuple
 
-from . import faults as f
-from .members import Members
+from tests.nemesis import faults as f
+from tests.nemesis.members import Members
 
 KINDS: dict[str, type[f.Fault]] = {
     "kill": f.Kill, "crash": f.Crash, "restart": f.Restart, "pause": f.Pause,

@@ -27,8 +27,7 @@ from dynamo.core.values.context import peek
 from dynamo.sim.checkers.crdts import BUCKET as MERGED
 from dynamo.sim.checkers.crdts import may_apply_twice
 from dynamo.sim.checkers.history import FAIL, INFO, OK
-
-from .history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
+from tests.nemesis.history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
 
 Flow = Generator[Op, Op, Any]
 

@@ -19,15 +19,14 @@ import msgspec
 import dynamo
 from dynamo.embedded.processes import NodeFailed
 from dynamo.sim.checkers.crdts import PREFIX
-
-from .disks import compare
-from .faults import Fault, Impossible, NotYet
-from .history import Loss, View, read_calls, uid_of
-from .load import Load
-from .machines import CLIENTS, ROOT, Machines, preloaded
-from .members import DONE_S
-from .mixes import KINDS, Event, schedule
-from .verdict import Verdict, name_of
+from tests.nemesis.disks import compare
+from tests.nemesis.faults import Fault, Impossible, NotYet
+from tests.nemesis.history import Loss, View, read_calls, uid_of
+from tests.nemesis.load import Load
+from tests.nemesis.machines import CLIENTS, ROOT, Machines, preloaded
+from tests.nemesis.members import DONE_S
+from tests.nemesis.mixes import KINDS, Event, schedule
+from tests.nemesis.verdict import Verdict, name_of
 
 NODES = 5
 KINDS_OF_CLIENTS = ("threads", "tasks")

@@ -20,11 +20,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from . import run
-from .__main__ import INVALID, VALID, table
-from .load import Load
-from .machines import ROOT, Machines, preloaded
-from .mixes import Event, schedule
+from tests.nemesis import run
+from tests.nemesis.__main__ import INVALID, VALID, table
+from tests.nemesis.load import Load
+from tests.nemesis.machines import ROOT, Machines, preloaded
+from tests.nemesis.mixes import Event, schedule
 
 NODES = 3
 RECOVERY_S = 1.0

@@ -16,8 +16,19 @@ from dynamo.core.cluster import ring
 from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, CrdtUpdate
 from dynamo.sim.checkers.history import OK, Seen, Violation, Write
 from dynamo.sim.checkers.oracle import Oracle
-
-from .history import ALONE, DAMAGED, DELETE, GET, LOYAL, PUT, UPDATE, Call, Loss, Step, View
+from tests.nemesis.history import (
+    ALONE,
+    DAMAGED,
+    DELETE,
+    GET,
+    LOYAL,
+    PUT,
+    UPDATE,
+    Call,
+    Loss,
+    Step,
+    View,
+)
 
 QUORUM = 2  # of the three replicas that every key has here
 # A call may overrun its timeout by 10% plus this much, because the CPUs are shared.
