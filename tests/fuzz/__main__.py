@@ -8,7 +8,7 @@ import os
 import sys
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
-from tests.fuzz.feeding import FOUND, Figures, feed
+from tests.fuzz.feeding import FOUND, FuzzResults, feed
 from tests.fuzz.targets import TARGETS
 
 FINE, BROKEN, INTERRUPTED = 0, 1, 130
@@ -53,7 +53,7 @@ def number(text: str) -> int:
 
 
 def _run(names: list[str], options: argparse.Namespace) -> int:
-    figures = {name: Figures() for name in names}
+    by_target = {name: FuzzResults() for name in names}
     with ProcessPoolExecutor(options.jobs, max_tasks_per_child=1) as pool:
         waiting = {}
         for name in names:
@@ -62,21 +62,23 @@ def _run(names: list[str], options: argparse.Namespace) -> int:
             for part in range(PARTS):
                 waiting[pool.submit(feed, name, count, f"{options.seed}.{part}")] = name
         for done, future in enumerate(as_completed(waiting), 1):
-            figures[waiting[future]].add(future.result())
+            by_target[waiting[future]].add(future.result())
             print(
                 f"[{100 * done // len(waiting):3}%] {waiting[future]}", file=sys.stderr, flush=True
             )
     print(f"{'target':9}{'inputs':>12}{'accepted':>10}{'inputs/s':>10}{'slowest':>10}{'memory':>9}")
-    for name, found in figures.items():
+    for name, results in by_target.items():
         print(
-            f"{name:9}{found.inputs:12,}{found.let_in / found.inputs:10.0%}"
-            f"{found.inputs / found.seconds:10,.0f}{found.slowest_ms:7,.0f} ms"
-            f"{found.grown_kib / 1024:+6.1f} M"
+            f"{name:9}{results.inputs:12,}{results.let_in / results.inputs:10.0%}"
+            f"{results.inputs / results.seconds:10,.0f}{results.slowest_ms:7,.0f} ms"
+            f"{results.grown_kib / 1024:+6.1f} M"
         )
-    return _tell([each for found in figures.values() for each in found.findings.items()])
+    return _print_findings(
+        [each for results in by_target.values() for each in results.findings.items()]
+    )
 
 
-def _tell(findings: list[tuple[str, list[str]]]) -> int:
+def _print_findings(findings: list[tuple[str, list[str]]]) -> int:
     if not findings:
         print("\nNo failures.")
         return FINE

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
-from tests.fuzz.mutation import pack, wrong
+from tests.fuzz.mutation import mutate, pack
 from tests.fuzz.targets import TARGETS
 
 FOUND = Path(__file__).with_name("found.jsonl")
@@ -20,12 +20,12 @@ HUNG_S = 30  # per input; a ring needs one or two seconds for its messages
 BATCH = 500
 
 
-class Hung(Exception):
+class InputTimeout(Exception):
     """An input took too long."""
 
 
 @dataclass
-class Figures:
+class FuzzResults:
     """Results of a fuzz run. `findings` maps a location to [target, input in hex, error]."""
 
     inputs: int = 0
@@ -35,7 +35,7 @@ class Figures:
     grown_kib: int = 0
     findings: dict[str, list[str]] = field(default_factory=dict)
 
-    def add(self, other: Figures) -> None:
+    def add(self, other: FuzzResults) -> None:
         """Add the results of another process."""
         self.inputs += other.inputs
         self.let_in += other.let_in
@@ -45,9 +45,9 @@ class Figures:
         self.findings = other.findings | self.findings
 
 
-def feed(name: str, count: int, seed: str) -> Figures:
+def feed(name: str, count: int, seed: str) -> FuzzResults:
     """Run a target on `count` inputs, which are determined by `seed`."""
-    target, rng, found = TARGETS[name], random.Random(f"{name} {seed}"), Figures()
+    target, rng, results = TARGETS[name], random.Random(f"{name} {seed}"), FuzzResults()
     samples = target.samples()
     signal.signal(signal.SIGALRM, _hung)
     before_kib = 0
@@ -57,26 +57,26 @@ def feed(name: str, count: int, seed: str) -> Figures:
             signal.alarm(HUNG_S)
         if number == count // 4:
             before_kib = _memory_kib()  # caches have filled by now
-        data = rng.randbytes(8) if target.each > 1 else wrong(rng, rng.choice(samples))
+        data = rng.randbytes(8) if target.each > 1 else mutate(rng, rng.choice(samples))
         at_s = time.perf_counter()
-        error = attempt(name, target.close(data), found)
-        found.slowest_ms = max(found.slowest_ms, 1_000 * (time.perf_counter() - at_s))
+        error = attempt(name, target.close(data), results)
+        results.slowest_ms = max(results.slowest_ms, 1_000 * (time.perf_counter() - at_s))
         if error:
             place, text = error
-            found.findings.setdefault(place, [name, target.close(data).hex(), text])
+            results.findings.setdefault(place, [name, target.close(data).hex(), text])
     signal.alarm(0)
-    found.seconds = time.perf_counter() - began_s
-    found.inputs = count * target.each
-    found.grown_kib = _memory_kib() - before_kib
-    return found
+    results.seconds = time.perf_counter() - began_s
+    results.inputs = count * target.each
+    results.grown_kib = _memory_kib() - before_kib
+    return results
 
 
-def attempt(name: str, data: bytes, found: Figures | None = None) -> tuple[str, str] | None:
+def attempt(name: str, data: bytes, results: FuzzResults | None = None) -> tuple[str, str] | None:
     """Run one input. Return the location and text of the error, or None."""
     target = TARGETS[name]
     try:
-        if target.read(data) and found is not None:
-            found.let_in += target.each
+        if target.read(data) and results is not None:
+            results.let_in += target.each
     except Exception as error:
         last = traceback.extract_tb(error.__traceback__)[-1]
         place = f"{name}: {type(error).__name__} at {Path(last.filename).name}:{last.lineno}"
@@ -84,12 +84,12 @@ def attempt(name: str, data: bytes, found: Figures | None = None) -> tuple[str, 
     return None
 
 
-def kept() -> list[list[str]]:
+def saved_findings() -> list[list[str]]:
     """Return the saved findings: target, input in hex, and error."""
     return [json.loads(line) for line in FOUND.read_text("utf-8").splitlines()]
 
 
-def right(name: str) -> int:
+def count_accepted(name: str) -> int:
     """Return how many of a target's unmodified samples it accepts."""
     target = TARGETS[name]
     packed = [each if type(each) is bytes else pack(each) for each in target.samples()]
@@ -97,7 +97,7 @@ def right(name: str) -> int:
 
 
 def _hung(number: int, frame: FrameType | None) -> None:
-    raise Hung(f"still running after {HUNG_S} s")
+    raise InputTimeout(f"still running after {HUNG_S} s")
 
 
 def _memory_kib() -> int:

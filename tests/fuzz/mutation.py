@@ -38,59 +38,59 @@ EDITS_MAX = 3
 LONG_MAX = 4_096  # slices are repeated only in inputs shorter than this
 
 
-def wrong(rng: random.Random, sample: Any) -> bytes:
+def mutate(rng: random.Random, sample: Any) -> bytes:
     """Return a mutation of a sample. A bytes sample is mutated at the byte level only."""
     if type(sample) is bytes:
-        return broken(rng, sample)
+        return mutate_bytes(rng, sample)
     for _ in range(rng.randrange(EDITS_MAX)):
-        sample = bent(rng, sample)
+        sample = mutate_value(rng, sample)
     packed = pack(sample)
-    return broken(rng, packed) if rng.random() < 0.3 else packed
+    return mutate_bytes(rng, packed) if rng.random() < 0.3 else packed
 
 
-def broken(rng: random.Random, data: bytes) -> bytes:
+def mutate_bytes(rng: random.Random, data: bytes) -> bytes:
     """Return `data` with a few edits: changed bits or bytes, and deleted or repeated slices."""
-    found = bytearray(data)
+    mutated = bytearray(data)
     for _ in range(1 + rng.randrange(EDITS_MAX)):
-        size = len(found)
+        size = len(mutated)
         at = rng.randrange(size + 1)
         end = min(size, at + 1 + rng.randrange(8))
         how = rng.randrange(6)
         if how == 0 and at < size:
-            found[at] ^= 1 << rng.randrange(8)
+            mutated[at] ^= 1 << rng.randrange(8)
         elif how == 1 and at < size:
-            found[at] = rng.choice(ODD_BYTES)
+            mutated[at] = rng.choice(ODD_BYTES)
         elif how == 2:
-            del found[at:end]
+            del mutated[at:end]
         elif how == 3 and size < LONG_MAX:
-            found[at:at] = found[at:end] * (1 + rng.randrange(3))
+            mutated[at:at] = mutated[at:end] * (1 + rng.randrange(3))
         elif how == 4:
-            found[at:at] = rng.randbytes(1 + rng.randrange(4))
+            mutated[at:at] = rng.randbytes(1 + rng.randrange(4))
         elif rng.random() < 0.2:
-            del found[at:]
-    return bytes(found)
+            del mutated[at:]
+    return bytes(mutated)
 
 
-def bent(rng: random.Random, value: Any) -> Any:
+def mutate_value(rng: random.Random, value: Any) -> Any:
     """Return `value` with one nested item replaced, deleted, repeated or moved."""
     kind = type(value)
     if kind in (list, tuple) and value:
-        return _bent_list(rng, list(value))
+        return _mutate_list(rng, list(value))
     if kind is dict and value:
         key = rng.choice(list(value))
-        return {**value, key: bent(rng, value[key])}
+        return {**value, key: mutate_value(rng, value[key])}
     if kind is int and rng.random() < 0.7:
         near = value + rng.choice((-1, 1, 1 << rng.randrange(64)))
         return near if -(1 << 63) <= near < 1 << 64 else 0
     if kind is bytes and value and rng.random() < 0.7:
-        return broken(rng, value)
+        return mutate_bytes(rng, value)
     return rng.choice(ODD_NUMBERS if rng.random() < 0.4 else ODD_VALUES)
 
 
-def _bent_list(rng: random.Random, items: list[Any]) -> list[Any]:
+def _mutate_list(rng: random.Random, items: list[Any]) -> list[Any]:
     at, how = rng.randrange(len(items)), rng.random()
     if how < 0.75:
-        items[at] = bent(rng, items[at])
+        items[at] = mutate_value(rng, items[at])
     elif how < 0.82:
         del items[at]
     elif how < 0.9:

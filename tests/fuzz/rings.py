@@ -17,7 +17,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from tests.fuzz import traffic
-from tests.fuzz.mutation import bent
+from tests.fuzz.mutation import mutate_value
 from tests.support.client_fakes import TAG, failed, ring_is
 from tests.support.manual_ring import ManualRing
 
@@ -31,13 +31,13 @@ def altered(rng: random.Random, message: Message, allowed: Any) -> Message | Non
     number, *fields = traffic.plain(message)
     for _ in range(rng.randrange(3)):
         at = rng.randrange(len(fields))
-        fields[at] = bent(rng, fields[at])
+        fields[at] = mutate_value(rng, fields[at])
     frame = frames.encode_frame(b"t" * 8, "n1", 1, 0, [(number, *fields)])
     try:
-        found = frames.decode_frame(frame, b"", allowed)
+        decoded = frames.decode_frame(frame, b"", allowed)
     except m.Malformed:
         return None
-    return found[3][0] if found[3] else None
+    return decoded[3][0] if decoded[3] else None
 
 
 # --- Cluster state items --------------------------------------------------------------------------
@@ -45,9 +45,9 @@ def altered(rng: random.Random, message: Message, allowed: Any) -> Message | Non
 
 def items() -> list[Any]:
     """Pairs of key and item, as gossip carries them."""
-    told = [said for _, _, said in traffic.recorded() if isinstance(said, m.Items)]
-    found = [pair for said in told for pair in said.items]
-    return [list(pair) for pair in {pair[0]: pair for pair in found}.values()]
+    messages = [message for _, _, message in traffic.recorded() if isinstance(message, m.Items)]
+    pairs = [pair for message in messages for pair in message.items]
+    return [list(pair) for pair in {pair[0]: pair for pair in pairs}.values()]
 
 
 class Listener:
@@ -85,9 +85,11 @@ def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
     for _ in range(sequences):
         for _ in range(1 + rng.randrange(8)):
             src, dst, message = rng.choice(sent)
-            found = message if rng.random() < ALIKE else altered(rng, message, allowed)
-            if found is not None:
-                hand.flying.append((src, rng.choice(hand.names) if src == "client" else dst, found))
+            delivered = message if rng.random() < ALIKE else altered(rng, message, allowed)
+            if delivered is not None:
+                hand.flying.append(
+                    (src, rng.choice(hand.names) if src == "client" else dst, delivered)
+                )
             if rng.random() < 0.5:
                 hand.run(1)
             if hostile_peers:
@@ -154,5 +156,5 @@ def _reply(rng: random.Random, asked: Message) -> Message | None:
     right = ANSWERS[type(asked)]
     if rng.random() < 0.2:
         right = failed(0, rng.randrange(20), maybe=rng.randrange(2))
-    found = right if rng.random() < ALIKE else altered(rng, right, m.TO_CLIENT)
-    return None if found is None else msgspec.structs.replace(found, req=asked.req)
+    delivered = right if rng.random() < ALIKE else altered(rng, right, m.TO_CLIENT)
+    return None if delivered is None else msgspec.structs.replace(delivered, req=asked.req)

@@ -77,10 +77,10 @@ def _batches() -> list[Any]:
 @target("a message frame with a valid checksum", _batches, close=_framed)
 def frame(data: bytes) -> bool:
     try:
-        found = frames.decode_frame(data, b"", ALL)
+        decoded = frames.decode_frame(data, b"", ALL)
     except m.Malformed:
         return False
-    again = frames.encode_frame(frames.frame_tag(data), *found)
+    again = frames.encode_frame(frames.frame_tag(data), *decoded)
     assert (
         frames.encode_frame(frames.frame_tag(again), *frames.decode_frame(again, b"", ALL)) == again
     )
@@ -90,12 +90,12 @@ def frame(data: bytes) -> bool:
 @target("a key's vector clock and values", lambda: [unpack(obj) for obj in traffic.objects()])
 def clock(data: bytes) -> bool:
     try:
-        found = dvv.decode(data)
+        decoded = dvv.decode(data)
     except m.Malformed:
         return False
-    assert dvv.decode(dvv.encode(found)) == found
-    assert dvv.merge(found, found) == found, "D2"
-    dvv.live(found, 0)
+    assert dvv.decode(dvv.encode(decoded)) == decoded
+    assert dvv.merge(decoded, decoded) == decoded, "D2"
+    dvv.live(decoded, 0)
     return True
 
 
@@ -107,13 +107,13 @@ def _states() -> list[Any]:
 @target("a CRDT state", _states, close=lambda body: crdt.CRDT_TAG + body)
 def state(data: bytes) -> bool:
     try:
-        found = crdt.decode(data)
+        decoded = crdt.decode(data)
     except m.Malformed:
         return False
-    packed = crdt.encode(found)
+    packed = crdt.encode(decoded)
     assert crdt.encode(crdt.decode(packed)) == packed, "T1"
-    once = crdt.merge([found, found])
-    assert crdt.encode(crdt.merge([once, found])) == crdt.encode(once), "T1"
+    once = crdt.merge([decoded, decoded])
+    assert crdt.encode(crdt.merge([once, decoded])) == crdt.encode(once), "T1"
     try:
         PLAIN.decode("k", data)
     except CodecError:
@@ -135,9 +135,9 @@ def _is_update(message: m.Message) -> bool:
 def update(data: bytes) -> bool:
     held = _held()
     try:
-        found = CrdtUpdate(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
-        found.prepare(held[found.kind % len(held)])
-        found.build((bytes(16), dvv.CRDT, 0, 0, data), b"a" * 12, 99)
+        decoded = CrdtUpdate(data, {}, 1 << 16, lambda clock: dvv.live(clock, 0))
+        decoded.prepare(held[decoded.kind % len(held)])
+        decoded.build((bytes(16), dvv.CRDT, 0, 0, data), b"a" * 12, 99)
     except Rejected:
         return False
     return True
@@ -205,10 +205,10 @@ def _values() -> list[Any]:
 @target("a value, as the client decodes it", _values)
 def value(data: bytes) -> bool:
     try:
-        found = PLAIN.decode("k", data)
+        decoded = PLAIN.decode("k", data)
     except CodecError:
         return False
-    repr(found)
+    repr(decoded)
     return True
 
 
@@ -287,10 +287,10 @@ def line(data: bytes) -> bool:
     group: Any = cli
     try:
         while isinstance(group, click.Group) and words:
-            name, found, rest = group.resolve_command(click.Context(group), words)
-            if found is None:
+            name, subcommand, rest = group.resolve_command(click.Context(group), words)
+            if subcommand is None:
                 return False
-            group, words = found, rest
+            group, words = subcommand, rest
         group.make_context("dynamo", words)
     except (click.ClickException, click.exceptions.Exit, ConfigurationError):
         return False

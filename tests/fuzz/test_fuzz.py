@@ -16,12 +16,12 @@ INPUTS = 6_000
 @pytest.mark.parametrize("name", TARGETS)
 def test_invalid_input_raises_only_the_expected_errors(name: str) -> None:
     target = TARGETS[name]
-    assert feeding.right(name), "the target accepts none of its valid samples"
-    found = feeding.feed(name, max(1, INPUTS // (target.share * target.each)), "tests")
-    assert not found.findings
+    assert feeding.count_accepted(name), "the target accepts none of its valid samples"
+    results = feeding.feed(name, max(1, INPUTS // (target.share * target.each)), "tests")
+    assert not results.findings
 
 
-@pytest.mark.parametrize("finding", feeding.kept(), ids=lambda finding: finding[2])
+@pytest.mark.parametrize("finding", feeding.saved_findings(), ids=lambda finding: finding[2])
 def test_earlier_finding_stays_fixed(finding: list[str]) -> None:
     name, data, _ = finding
     assert feeding.attempt(name, bytes.fromhex(data)) is None

@@ -47,8 +47,8 @@ def busy_ring() -> ManualRing:
 
 def plain(message: Message) -> list[Any]:
     """Return a message in wire form, as its type number and fields, for mutation."""
-    found: list[Any] = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
-    return found
+    decoded: list[Any] = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
+    return decoded
 
 
 def objects() -> list[bytes]:
@@ -62,7 +62,7 @@ def requests(hand: ManualRing) -> list[Sent]:
     via, full = hand.names[0], hand.full("k1")
     context, put_id = hand.context(via, "k1"), bytes(range(16))
     update = msgspec.msgpack.encode([cv.SET, [[[], cv.ADD, b"\x01\xa3jam"]]])
-    found: list[Message] = [
+    messages: list[Message] = [
         m.Put(1, 900, full, 1, 0, m.CAUSAL, context, put_id, 0, 0, 0, m.SLOPPY, 0, b"\x01\xa1x"),
         m.Put(2, 900, full, 1, 0, m.AUTO, b"", put_id, 1, 2, 2, m.DURABLE, 50, b"\x01\xa1y"),
         m.Put(3, 900, hand.full("tags"), 1, 0, m.CAUSAL, b"", put_id, 0, 0, 0, m.UPDATE, 0, update),
@@ -70,12 +70,12 @@ def requests(hand: ManualRing) -> list[Sent]:
         m.Ring(5, 900, 0),
         m.Scan(6, 900, 1, 1, 0, b"", b"", 10),
     ]
-    found += [m.Status(10 + i, 900, what) for i, what in enumerate(WHATS)]
-    found += [
+    messages += [m.Status(10 + i, 900, what) for i, what in enumerate(WHATS)]
+    messages += [
         m.Change(30 + i, 900, verb, msgspec.json.encode(body))
         for i, (verb, body) in enumerate(CHANGES)
     ]
-    return [("client", via, message) for message in found]
+    return [("client", via, message) for message in messages]
 
 
 @cache

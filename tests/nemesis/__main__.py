@@ -51,7 +51,7 @@ def main(argv: list[str] | None = None) -> int:
             print(f"{name:11}{line}")
         return VALID
     if options.command == "judge":
-        return _tell(replay(options.directory), "")
+        return _print_result(replay(options.directory), "")
     if wrong := mixes.unknown(",".join(options.mix)):
         parser.error(f"unknown mix {', '.join(wrong)}: see `python -m tests.nemesis list`")
     try:
@@ -77,9 +77,9 @@ def _run(options: argparse.Namespace) -> int:
 def summary(results: list[Result], runs: int) -> list[str]:
     """Return the combined results of several runs."""
     verdicts = Counter(result.verdict for result in results)
-    told = ", ".join(f"{verdicts[name]} {name}" for name in ("valid", "invalid", "unknown"))
+    tally = ", ".join(f"{verdicts[name]} {name}" for name in ("valid", "invalid", "unknown"))
     counts = sum((result.counts for result in results), Counter[str]())
-    return [f"{len(results)} of {runs} runs: {told}", *(f"  {line}" for line in table(counts))]
+    return [f"{len(results)} of {runs} runs: {tally}", *(f"  {line}" for line in table(counts))]
 
 
 def _one(plan: Plan, keep: bool) -> Result:
@@ -90,7 +90,7 @@ def _one(plan: Plan, keep: bool) -> Result:
     try:
         result = play(plan, directory, lambda line: print(line, flush=True))
         kept = keep or result.verdict != "valid"
-        _tell(result, f"in {time.monotonic() - began_s:.0f} s")
+        _print_result(result, f"in {time.monotonic() - began_s:.0f} s")
         return result
     except KeyboardInterrupt:
         kept = keep
@@ -102,7 +102,7 @@ def _one(plan: Plan, keep: bool) -> Result:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _tell(result: Result, when: str) -> int:
+def _print_result(result: Result, when: str) -> int:
     print(f"\n{result.verdict.upper()} {when}")
     for line in result.why[:SHOWN_MAX]:
         print(f"  {line}")

@@ -163,7 +163,7 @@ class Partition(Fault):
         return f"partition, {shape}: cut the links {', '.join(map('-'.join, pairs))}"
 
     def end(self) -> None:
-        self.machines.relieve(self)
+        self.machines.remove_impairments(self)
 
 
 def cut(names: list[str], shape: str) -> list[tuple[str, str]]:
@@ -205,7 +205,7 @@ class Slow(Partition):
         return f"links of {self.name}: " + (f"{delay_ms} ms" if delay_ms else f"{rate} bytes/s")
 
 
-class Flips(Partition):
+class CorruptTraffic(Partition):
     """occasionally flip a bit in the traffic between nodes"""
 
     kind = "link faults"
@@ -217,7 +217,7 @@ class Flips(Partition):
         return "flip a bit in 1% of the chunks sent between nodes"
 
 
-class Breaks(Fault):
+class BreakConnections(Fault):
     """reset connections, or leave them half-open"""
 
     kind = "link faults"
@@ -231,7 +231,7 @@ class Breaks(Fault):
         return f"{verb} connections of {self.name}"
 
 
-class Replay(Breaks):
+class Replay(BreakConnections):
     """replay the start of an earlier connection, including its handshake"""
 
     verbs = ("replay",)
@@ -318,11 +318,11 @@ class Rot(Wipe):
     """corrupt a file of a stopped node: flip a bit, zero a page or truncate it"""
 
     def spoil(self, data: Path) -> None:
-        self.machines.harmed(self.name)
+        self.machines.mark_corrupt(self.name)
         damage(data, self.rng)
 
 
-class Spots(Wipe):
+class ZeroPages(Wipe):
     """zero pages in the tables, logs and manifests of a running or stopped node"""
 
     lasts_s = (0.5, 4.0)
@@ -334,7 +334,7 @@ class Spots(Wipe):
             self.choose()
         else:
             self.machines.kill(self.choose())
-        self.machines.harmed(self.name)
+        self.machines.mark_corrupt(self.name)
         files = [
             blank(self.machines.data(self.name), self.rng) for _ in range(self.rng.randint(1, 3))
         ]
@@ -350,7 +350,7 @@ class Spots(Wipe):
             self.machines.kill(self.name)
 
 
-class Bits(Fault):
+class FlipBits(Fault):
     """flip single bits in the tables, logs and manifests of all nodes; no data may be lost"""
 
     kind = "disk faults"
@@ -423,12 +423,12 @@ def damage(data: Path, rng: random.Random) -> None:
 
 def rows_of(data: Path) -> list[Path]:
     """Return the non-empty tables, logs and manifests of a store."""
-    found = []
+    files = []
     for file in sorted(data.glob("*")):
         with suppress(FileNotFoundError):  # a running node may delete the file
             if file.name.startswith("MANIFEST-") or file.suffix in (".sst", ".log"):
-                found += [file] * (file.stat().st_size > 0)
-    return found
+                files += [file] * (file.stat().st_size > 0)
+    return files
 
 
 def flip(file: Path, rng: random.Random) -> None:
@@ -457,7 +457,7 @@ def await_equal(machines: Machines) -> None:
     """
     if len(machines.up) < len(machines.nodes):
         raise NotYet("a node is down")
-    if unread := machines.read_on():
+    if unread := machines.continue_scrub():
         raise NotYet(f"{unread[0]} has not finished a scrub since its disk was corrupted")
     if changes := machines.unfinished():
         raise NotYet(changes[0])

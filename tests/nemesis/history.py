@@ -17,7 +17,7 @@ GET, PUT, DELETE, UPDATE = "get", "put", "delete", "update"
 ALONE = "alone"  # the key has a single writer
 LOYAL = "loyal"  # the call belongs to a session of its user
 LARGE_BYTES = 100_000
-DAMAGED = "!"  # prefix for the uid of a corrupt value
+CORRUPT = "!"  # prefix for the uid of a corrupt value
 
 
 class Step(msgspec.Struct, omit_defaults=True):
@@ -88,9 +88,9 @@ def text_of(uid: str) -> str:
 
 
 def uid_of(text: str) -> str:
-    """Return the uid of a value, prefixed with DAMAGED if the value is corrupt."""
+    """Return the uid of a value, prefixed with CORRUPT if the value is corrupt."""
     uid = text.split("\n", 1)[0]
-    return uid if text == text_of(uid) else DAMAGED + uid
+    return uid if text == text_of(uid) else CORRUPT + uid
 
 
 def read_calls(directory: Path) -> list[Call]:

@@ -33,7 +33,7 @@ REPLAY_S = 1.0
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close with a reset
 
 
-class How(msgspec.Struct):
+class LinkCondition(msgspec.Struct):
     """The condition of a link."""
 
     there: bool = True  # whether bytes reach the port; `back` is the other direction
@@ -47,7 +47,7 @@ class Command(msgspec.Struct):
     verb: str
     ports: list[int] = []
     links: list[tuple[int, int]] = []
-    how: How = msgspec.field(default_factory=How)
+    how: LinkCondition = msgspec.field(default_factory=LinkCondition)
 
 
 class Link:
@@ -56,18 +56,18 @@ class Link:
     def __init__(self, source: int, port: int) -> None:
         self._port = port
         self._rng = random.Random(f"{source}/{port}")
-        self._how = How()
+        self._how = LinkCondition()
         self._changed = asyncio.Event()
         self._ends: dict[asyncio.StreamWriter, asyncio.StreamWriter] = {}  # near end -> far end
         self._forsaken: list[asyncio.StreamWriter] = []
         self._tape = b""  # the start of an earlier connection
 
-    def set(self, how: How) -> None:
+    def set(self, how: LinkCondition) -> None:
         self._how = how
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def lead(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def proxy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Proxy one connection until either side closes it."""
         try:
             far, to_port = await asyncio.open_connection("127.0.0.1", self._port)
@@ -117,7 +117,7 @@ class Link:
             for end in ends:
                 _reset(end)
 
-    def forsake(self) -> None:
+    def half_close(self) -> None:
         """Close only the far ends, leaving the source with half-open connections."""
         for near in list(self._ends):
             _reset(self._ends.pop(near))
@@ -134,8 +134,8 @@ class Link:
 
 def _reset(writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
-        found = writer.get_extra_info("socket")
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+        connection = writer.get_extra_info("socket")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
     writer.transport.abort()
 
 
@@ -151,14 +151,14 @@ class Links:
             for source in SOURCES:
                 if (source, port) not in self._links:
                     link = self._links[source, port] = Link(source, port)
-                    await asyncio.start_server(link.lead, f"127.1.{source}.1", port)
+                    await asyncio.start_server(link.proxy, f"127.1.{source}.1", port)
         for link in [self._links[source, port] for source, port in command.links]:
             if command.verb == "set":
                 link.set(command.how)
             elif command.verb == "break":
                 link.break_()
             elif command.verb == "forsake":
-                link.forsake()
+                link.half_close()
             elif command.verb == "replay":
                 replay = asyncio.ensure_future(link.replay())
                 self._replays.add(replay)

@@ -23,7 +23,7 @@ import msgspec
 
 import dynamo
 from tests.nemesis.history import ALONE, LOYAL, text_of
-from tests.nemesis.notes import Notes, watch
+from tests.nemesis.notes import HistoryWriter, watch
 
 KEYS = 24  # shared by all users
 MERGED = 3  # number of counters, and of sets
@@ -49,11 +49,11 @@ class Load(msgspec.Struct):
 class User:
     """A simulated user that performs one action at a time."""
 
-    def __init__(self, load: Load, number: int, kv: Any, notes: Notes) -> None:
+    def __init__(self, load: Load, number: int, kv: Any, recorder: HistoryWriter) -> None:
         self._who = f"{load.name}{number}"
         self._load = load
         self._kv = kv
-        self._notes = notes
+        self._recorder = recorder
         self._rng = random.Random(f"{load.seed}/{self._who}")
         self._session = dynamo.Session()
         self._kept: dict[str, Any] = {}  # key -> an earlier context
@@ -96,7 +96,7 @@ class User:
         key, view = self._key(), self._view()
 
         def fresh(_: Any) -> str:
-            return text_of(self._notes.uid())
+            return text_of(self._recorder.uid())
 
         await self._call("modify", key, lambda: view.modify(key, fresh, merge=fresh))
 
@@ -106,7 +106,7 @@ class User:
 
     async def cold(self) -> None:
         """Write a key that is not read until the end of the run."""
-        await self._put(self._view(), f"cold:{self._notes.uid()}")
+        await self._put(self._view(), f"cold:{self._recorder.uid()}")
 
     async def count(self) -> None:
         counter = self._view(codec="auto").counter(key := f"hits{self._rng.randrange(MERGED)}")
@@ -122,7 +122,7 @@ class User:
         if chance < 0.3:
             await self._call("tag", key, lambda: tags.value)
         elif chance < 0.7 or not self._elements:
-            element = self._notes.uid()
+            element = self._recorder.uid()
             self._elements.append(f"{key} {element}")
             await self._call("tag", key, lambda: tags.add(element), amount=1, element=element)
         else:
@@ -173,7 +173,7 @@ class User:
         return await self._call("read", key, lambda: view.read(key))
 
     async def _put(self, view: Any, key: str, habit: str = "", **more: Any) -> None:
-        text = text_of(self._notes.uid())
+        text = text_of(self._recorder.uid())
         await self._call("put", key, lambda: view.put(key, text, **more), habit=habit)
 
     async def _call(
@@ -186,20 +186,20 @@ class User:
         **about: Any,
     ) -> Any:
         """Make a call and record its outcome. Return None if it failed."""
-        with self._notes.call(self._who, verb, key, due_s, **about) as call:
+        with self._recorder.call(self._who, verb, key, due_s, **about) as call:
             try:
-                found = await soon(doing())
-                if isinstance(found, int | set | list):
-                    call.found = found if isinstance(found, int) else sorted(found)
-                return found
+                returned = await maybe_await(doing())
+                if isinstance(returned, int | set | list):
+                    call.found = returned if isinstance(returned, int) else sorted(returned)
+                return returned
             except dynamo.DynamoError as error:
                 call.error = f"{type(error).__name__}: {error}"[:300]
                 return None
 
 
-async def soon(found: Any) -> Any:
+async def maybe_await(returned: Any) -> Any:
     """Return the result of a call on either kind of client, awaiting it if necessary."""
-    return await found if inspect.isawaitable(found) else found
+    return await returned if inspect.isawaitable(returned) else returned
 
 
 async def _scanned(scan: Any) -> list[str]:
@@ -216,13 +216,13 @@ def connect(load: Load) -> Any:
 
 
 async def close(kv: Any) -> None:
-    await soon(kv.aclose() if hasattr(kv, "aclose") else kv.close())
+    await maybe_await(kv.aclose() if hasattr(kv, "aclose") else kv.close())
 
 
 # --- the process ----------------------------------------------------------------------------------
 
 
-def run_threads(load: Load, notes: Notes) -> None:
+def run_threads(load: Load, recorder: HistoryWriter) -> None:
     over = threading.Event()
 
     def work(user: User, rng: random.Random) -> None:
@@ -232,7 +232,7 @@ def run_threads(load: Load, notes: Notes) -> None:
 
     with connect(load) as kv:
         threads = [
-            threading.Thread(target=work, args=(User(load, n, kv, notes), random.Random(n)))
+            threading.Thread(target=work, args=(User(load, n, kv, recorder), random.Random(n)))
             for n in range(load.users)
         ]
         for thread in threads:
@@ -252,7 +252,7 @@ def drive(work: Coroutine[Any, Any, None]) -> None:
     raise AssertionError("a blocking client was awaited")
 
 
-async def run_tasks(load: Load, notes: Notes) -> None:
+async def run_tasks(load: Load, recorder: HistoryWriter) -> None:
     over = asyncio.Event()
 
     async def work(user: User, rng: random.Random) -> None:
@@ -264,7 +264,7 @@ async def run_tasks(load: Load, notes: Notes) -> None:
     try:
         async with asyncio.TaskGroup() as group:
             for n in range(load.users):
-                group.create_task(work(User(load, n, kv, notes), random.Random(n)))
+                group.create_task(work(User(load, n, kv, recorder), random.Random(n)))
             await asyncio.to_thread(sys.stdin.read)
             over.set()
     finally:
@@ -274,11 +274,11 @@ async def run_tasks(load: Load, notes: Notes) -> None:
 def main() -> None:
     load = msgspec.json.decode(sys.argv[1], type=Load)
     watch()
-    with closing(Notes(load.name, Path(load.directory))) as notes:
+    with closing(HistoryWriter(load.name, Path(load.directory))) as recorder:
         if load.kind == "threads":
-            run_threads(load, notes)
+            run_threads(load, recorder)
         else:
-            asyncio.run(run_tasks(load, notes))
+            asyncio.run(run_tasks(load, recorder))
 
 
 if __name__ == "__main__":

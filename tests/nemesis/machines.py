@@ -28,7 +28,7 @@ from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.lifecycle import REQUEST_S
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 from dynamo.embedded.ring import Ring
-from tests.nemesis.links import Command, How
+from tests.nemesis.links import Command, LinkCondition
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PRELOAD = Path(__file__).resolve().parent / "preload"
@@ -77,7 +77,7 @@ class Machines(Ring):
     def __init__(self, nodes: int, path: Path, **options: Any) -> None:
         super().__init__(nodes, path, "fsync", options)
         self._proxies = Proxies()
-        self._impaired: dict[object, dict[Way, How]] = {}  # keyed by the fault
+        self._impaired: dict[object, dict[Way, LinkCondition]] = {}  # keyed by the fault
         self.calm = True  # whether starting a node includes waiting until it is ready
         self.lost: set[str] = set()  # permanently lost nodes
         self._excused_s: dict[str, float] = {}  # until when a node is allowed to exit
@@ -112,7 +112,7 @@ class Machines(Ring):
         if self.calm:
             super()._await_ready(names)
 
-    def revive(self, names: Iterable[str]) -> None:
+    def start_stopped(self, names: Iterable[str]) -> None:
         """Start the nodes that are down, concurrently.
 
         A node with a failing disk may refuse to start. A node with corrupt files must start.
@@ -139,17 +139,17 @@ class Machines(Ring):
     def may_fail(self, name: str) -> bool:
         return name in self.unread or time.monotonic() < self._excused_s.get(name, 0.0)
 
-    def harmed(self, name: str) -> None:
+    def mark_corrupt(self, name: str) -> None:
         """Note that a node's files are corrupt. It may exit until it has scrubbed all rows."""
         self.unread[name] = (self._process(name).pid, 0)
 
-    def read_on(self) -> list[str]:
+    def continue_scrub(self) -> list[str]:
         """Have nodes with corrupt files scrub all rows. Return those that have not finished."""
-        for name, (old, told) in list(self.unread.items()):
+        for name, (old, requested) in list(self.unread.items()):
             process = self._process(name)
             if not process.is_responsive or process.pid == old:
                 continue
-            if told != process.pid:
+            if requested != process.pid:
                 done = self._transport.change(process.client, "repair", {"do": "read"}, REQUEST_S)
                 if done is not None and done[0]:
                     self.unread[name] = (old, process.pid)
@@ -181,8 +181,8 @@ class Machines(Ring):
         file = self.path / name / "faults"
         with open(file, "r+b" if file.exists() else "wb") as held:
             frozen_ns = int(self.frozen_s.get(name, 0.0) * 1e9)
-            told = (clock_ns, sync_errno, free_bytes, sync_ms, frozen_ns)
-            held.write(struct.pack("qqqqq", *told))
+            fields = (clock_ns, sync_errno, free_bytes, sync_ms, frozen_ns)
+            held.write(struct.pack("qqqqq", *fields))
 
     def data(self, name: str) -> Path:
         """The directory of a node's store."""
@@ -206,17 +206,21 @@ class Machines(Ring):
         return ways + [self.way(other, name) for other in others] + self.from_clients(name)
 
     def impair(self, by: object, ways: Iterable[Way], **how: Any) -> None:
-        """Degrade links until `relieve(by)` is called. Concurrent impairments combine."""
-        self._impaired[by] = dict.fromkeys(ways, How(**how))
+        """Degrade links until `remove_impairments(by)` is called. Concurrent impairments
+        combine.
+        """
+        self._impaired[by] = dict.fromkeys(ways, LinkCondition(**how))
         self._set(self._impaired[by])
 
-    def relieve(self, by: object) -> None:
+    def remove_impairments(self, by: object) -> None:
         """Remove the impairments of `by`, if any."""
         self._set(self._impaired.pop(by, {}))
 
     def _set(self, ways: Iterable[Way]) -> None:
         for way in ways:
-            wanted = [found[way] for found in self._impaired.values() if way in found]
+            wanted = [
+                conditions[way] for conditions in self._impaired.values() if way in conditions
+            ]
             self._proxies.tell("set", links=[way], how=worst(wanted))
 
     def spoil(self, verb: str, ways: Iterable[Way]) -> None:
@@ -237,11 +241,13 @@ class Machines(Ring):
         """Commit a membership change. Raises ChangeFailed on a refusal or timeout."""
         RingChange(self._transport, self._addresses(self.up), timeout).commit([change])
 
-    def standing(self, name: str) -> str:
+    def member_status(self, name: str) -> str:
         """Return a node's status ("out", "in", "leaving", ...) according to most running nodes."""
         answers = self._transport.status(self._addresses(self.up), "members", 1.0)
-        told = [x["status"] for y in answers.values() for x in y["members"] if x["node"] == name]
-        return max(told, key=told.count, default="")
+        statuses = [
+            x["status"] for y in answers.values() for x in y["members"] if x["node"] == name
+        ]
+        return max(statuses, key=statuses.count, default="")
 
     def forget(self, name: str) -> None:
         """Stop a node that has left the ring permanently."""
@@ -254,8 +260,8 @@ class Machines(Ring):
         """Return the membership changes that any node reports as still running."""
         answers = self._transport.status(self._addresses(self.nodes), "tasks", 5.0)
         tasks = [task for answer in answers.values() for task in answer["tasks"]]
-        found = [f"{x['task']}: {x['state']} {x['waiting'][:1]}" for x in tasks]
-        return [text for text in dict.fromkeys(found) if ": running" in text]
+        descriptions = [f"{x['task']}: {x['state']} {x['waiting'][:1]}" for x in tasks]
+        return [text for text in dict.fromkeys(descriptions) if ": running" in text]
 
     def catching_up(self) -> list[str]:
         """Return the nodes that are not ready, or do not respond."""
@@ -268,19 +274,19 @@ class Machines(Ring):
         return latest_owners(list(answers.values()))
 
     @staticmethod
-    def complaints(path: Path) -> list[str]:
+    def tracebacks(path: Path) -> list[str]:
         """Return the tracebacks in node logs, except those of injected disk failures."""
-        found = []
+        entries = []
         for log in sorted(path.glob("n*/node.log")):
             for entry in re.split(r"(?m)^(?=\S+Z [A-Z]+ )", log.read_text(errors="replace")):
                 if "Traceback" in entry and STORE_FAILED not in entry:
-                    found.append(f"{log.parent.name}: {entry.strip()}")
-        return found
+                    entries.append(f"{log.parent.name}: {entry.strip()}")
+        return entries
 
 
-def worst(wanted: Sequence[How]) -> How:
+def worst(wanted: Sequence[LinkCondition]) -> LinkCondition:
     """Combine link conditions, taking the worst of each."""
-    return How(
+    return LinkCondition(
         there=all(how.there for how in wanted),
         back=all(how.back for how in wanted),
         delay_ms=max((how.delay_ms for how in wanted), default=0),

@@ -66,14 +66,14 @@ class Members(Fault):
     def _replace(self) -> None:
         newcomer = self.machines.add_node()
         self._insist(newcomer, "in", {"verb": "replace", "node": self.name, "by": newcomer})
-        if self.machines.standing(self.name) == "leaving":  # it was not marked down yet
+        if self.machines.member_status(self.name) == "leaving":  # it was not marked down yet
             self._insist(self.name, "removed", {"verb": "remove", "node": self.name})
         self.machines.forget(self.name)
 
     def _insist(self, name: str, wanted: str, change: dict[str, str]) -> None:
         """Retry a change until it takes effect. Under faults, the ring may refuse or time out."""
         deadline = time.monotonic() + DONE_S
-        while (standing := self.machines.standing(name)) != wanted:
+        while (standing := self.machines.member_status(name)) != wanted:
             if time.monotonic() > deadline:
                 raise ChangeFailed(f"{name} is {standing!r}, expected {wanted!r}")
             if standing != "leaving" or wanted == "removed":

@@ -11,10 +11,10 @@ from tests.nemesis.members import Members
 KINDS: dict[str, type[f.Fault]] = {
     "kill": f.Kill, "crash": f.Crash, "restart": f.Restart, "pause": f.Pause,
     "freeze": f.Freeze,
-    "partition": f.Partition, "one-way": f.OneWay, "slow": f.Slow, "flips": f.Flips,
-    "breaks": f.Breaks, "replay": f.Replay, "clock": f.Clock, "sync": f.Sync, "stall": f.Stall,
-    "full": f.Full, "wipe": f.Wipe, "rewind": f.Rewind, "rot": f.Rot, "spots": f.Spots,
-    "bits": f.Bits, "members": Members, "canary": f.Canary,
+    "partition": f.Partition, "one-way": f.OneWay, "slow": f.Slow, "flips": f.CorruptTraffic,
+    "breaks": f.BreakConnections, "replay": f.Replay, "clock": f.Clock, "sync": f.Sync,
+    "stall": f.Stall, "full": f.Full, "wipe": f.Wipe, "rewind": f.Rewind, "rot": f.Rot,
+    "spots": f.ZeroPages, "bits": f.FlipBits, "members": Members, "canary": f.Canary,
 }  # fmt: skip
 # Named combinations, sized for a run of a few minutes. Each fault is also a mix on its own.
 MIXES = {
@@ -38,8 +38,8 @@ class Event(NamedTuple):
 
 def kinds_of(mix: str) -> list[str]:
     """Return the faults of a mix, or of several comma-separated mixes."""
-    found = [kind for part in mix.split(",") for kind in MIXES.get(part, (part,))]
-    return list(dict.fromkeys(found))
+    kinds = [kind for part in mix.split(",") for kind in MIXES.get(part, (part,))]
+    return list(dict.fromkeys(kinds))
 
 
 def unknown(mix: str) -> list[str]:
@@ -49,8 +49,10 @@ def unknown(mix: str) -> list[str]:
 
 def lines() -> list[tuple[str, str]]:
     """Return every mix with its description."""
-    told = [(name, str(kind.__doc__).strip()) for name, kind in KINDS.items()]
-    return told + [(name, " + ".join(parts) or "no faults") for name, parts in MIXES.items()]
+    descriptions = [(name, str(kind.__doc__).strip()) for name, kind in KINDS.items()]
+    return descriptions + [
+        (name, " + ".join(parts) or "no faults") for name, parts in MIXES.items()
+    ]
 
 
 def schedule(seed: str, mix: str, seconds: float, shim: bool = True) -> list[Event]:

@@ -60,16 +60,16 @@ def _heeding_turns(ended: Any) -> Any:
 
 def _heeded(flow: Flow) -> Flow:
     """Wrap a flow so that each operation is recorded before the flow sees its result."""
-    notes, steps = _open.get()
+    recorder, steps = _open.get()
     try:
         op = next(flow)
         while True:
             if op.kind in (m.Put, m.Get):
-                sent, step = op, notes.begin(op)
+                sent, step = op, recorder.begin(op)
                 _under_way[sent] = step
                 try:
                     op = yield op
-                    steps.append(notes.end(op, step))
+                    steps.append(recorder.end(op, step))
                 finally:
                     del _under_way[sent]
             else:
@@ -79,11 +79,11 @@ def _heeded(flow: Flow) -> Flow:
         return stop.value
 
 
-_open: ContextVar[tuple[Notes, list[Step]]] = ContextVar("open")
+_open: ContextVar[tuple[HistoryWriter, list[Step]]] = ContextVar("open")
 _under_way: dict[Op | None, Step] = {}
 
 
-class Notes:
+class HistoryWriter:
     """The history file of one process."""
 
     def __init__(self, name: str, directory: Path) -> None:

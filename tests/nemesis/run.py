@@ -26,7 +26,7 @@ from tests.nemesis.load import Load
 from tests.nemesis.machines import CLIENTS, ROOT, Machines, preloaded
 from tests.nemesis.members import DONE_S
 from tests.nemesis.mixes import KINDS, Event, schedule
-from tests.nemesis.verdict import Verdict, name_of
+from tests.nemesis.verdict import HistoryChecker, name_of
 
 NODES = 5
 KINDS_OF_CLIENTS = ("threads", "tasks")
@@ -66,18 +66,18 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
         (directory / "schedule.json").write_bytes(msgspec.json.encode(events))
         if not shim:
             say("no C compiler: skipping the freeze, clock, sync, stall and full faults")
-        storm = Storm(plan, directory, say)
+        nemesis = NemesisRun(plan, directory, say)
         with Machines(NODES, directory / "ring") as machines:
-            storm.rage(machines, events)
-            storm.settle(machines)
-            storm.read(machines)
-        storm.look_at_disks(machines, directory / "ring")
-    return storm.judge()
+            nemesis.run_faults(machines, events)
+            nemesis.settle(machines)
+            nemesis.read(machines)
+        nemesis.check_disks(machines, directory / "ring")
+    return nemesis.check()
 
 
 def replay(directory: Path) -> Result:
     """Check the history of a saved run again. Its stores are not checked."""
-    verdict = Verdict()
+    verdict = HistoryChecker()
     losses = msgspec.json.decode((directory / "losses.json").read_bytes(), type=list[Loss])
     views = msgspec.json.decode((directory / "rest.json").read_bytes(), type=list[View])
     verdict.play(read_calls(directory), losses)
@@ -95,7 +95,7 @@ def sentence(why: list[str], counts: Counter[str]) -> Result:
     return Result("valid", [], counts)
 
 
-class Storm:
+class NemesisRun:
     """A run in progress."""
 
     def __init__(self, plan: Plan, directory: Path, say: Callable[[str], None]) -> None:
@@ -110,7 +110,7 @@ class Storm:
 
     # --- while faults are active ------------------------------------------------------------------
 
-    def rage(self, machines: Machines, events: list[Event]) -> None:
+    def run_faults(self, machines: Machines, events: list[Event]) -> None:
         """Run the clients and the fault schedule."""
         with self._clients(machines):
             self._began_s = time.monotonic()
@@ -147,7 +147,7 @@ class Storm:
             self._waits_s = self._waits_s or self._now_s
             if not isinstance(error, NotYet) or self._now_s > self._waits_s + PATIENCE_S:
                 self._waits_s = 0.0
-                self._tell(f"skipped {event.kind}: {error}")
+                self._log(f"skipped {event.kind}: {error}")
                 self._counts["skipped"] += 1
             return None
         except NodeFailed as error:
@@ -156,7 +156,7 @@ class Storm:
             return None
         self._waits_s = 0.0
         self._counts[kind.kind] += 1
-        self._tell(f"{words}, for {event.lasts_s:g} s")
+        self._log(f"{words}, for {event.lasts_s:g} s")
         return fault
 
     def _watch(self, machines: Machines, active: list[Fault]) -> None:
@@ -169,15 +169,15 @@ class Storm:
                 machines.let_fail(name)  # report it only once
         try:
             held = [name for name in down for fault in active if fault.holds(name)]
-            machines.revive([name for name in down if name not in held])
+            machines.start_stopped([name for name in down if name not in held])
         except NodeFailed as error:
             self._break(str(error))
 
     def _break(self, words: str) -> None:
         self._broken.append(words)
-        self._tell(words)
+        self._log(words)
 
-    def _tell(self, words: str) -> None:
+    def _log(self, words: str) -> None:
         with open(self._directory / "events.log", "a") as log:
             log.write(f"{time.monotonic_ns() // 1000} {self._now_s:.2f} {words}\n")
         self._say(f"{self._now_s:6.1f} s  {words.splitlines()[0]}")
@@ -196,9 +196,9 @@ class Storm:
                     directory=str(self._directory),
                 )
                 log = stack.enter_context(open(self._directory / f"{kind}.log", "wb"))
-                told = msgspec.json.encode(load).decode()
+                settings_json = msgspec.json.encode(load).decode()
                 process = subprocess.Popen(
-                    [sys.executable, "-m", "tests.nemesis.load", told],
+                    [sys.executable, "-m", "tests.nemesis.load", settings_json],
                     cwd=ROOT,
                     stdin=subprocess.PIPE,
                     stdout=log,
@@ -242,8 +242,8 @@ class Storm:
         for name, (old, _) in machines.unread.items():
             if machines.process(name).pid == old:
                 machines.kill(name)
-                machines.revive([name])
-        while (unread := machines.read_on()) and time.monotonic() < began_s + REST_S:
+                machines.start_stopped([name])
+        while (unread := machines.continue_scrub()) and time.monotonic() < began_s + REST_S:
             time.sleep(0.2)
         for name in unread:
             self._break(f"I14 {name} did not finish its scrub")
@@ -255,11 +255,11 @@ class Storm:
             machines.wait_converged(REST_S)
         except dynamo.DynamoError as error:
             self._break(f"I5 {error}")
-        self._tell(f"finished waiting for convergence after {time.monotonic() - began_s:.1f} s")
+        self._log(f"finished waiting for convergence after {time.monotonic() - began_s:.1f} s")
 
     def read(self, machines: Machines) -> None:
         """Read every key through two nodes, each time from all replicas."""
-        self._verdict = Verdict()
+        self._verdict = HistoryChecker()
         calls = read_calls(self._directory)
         self._verdict.play(calls, self._losses)
         keys = self._verdict.keys
@@ -269,19 +269,19 @@ class Storm:
         self._verdict.rest(views)
         self._owners = machines.owners()
 
-    def look_at_disks(self, machines: Machines, ring: Path) -> None:
+    def check_disks(self, machines: Machines, ring: Path) -> None:
         """After the ring has stopped, check its logs and that its replicas are identical."""
-        self._broken += machines.complaints(ring)
+        self._broken += machines.tracebacks(ring)
         compare(self._verdict.oracle, ring, self._owners)
 
-    def judge(self) -> Result:
+    def check(self) -> Result:
         why = self._broken + self._verdict.sentences
         return sentence(why, self._counts + self._verdict.counts)
 
 
 async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> list[View]:
     """Read each key through two random nodes."""
-    found: list[View] = []
+    views: list[View] = []
     turns = asyncio.Semaphore(READERS)
     clients = {
         name: machines.async_client(via=name, codec="utf8", timeout=READ_S, r="all")
@@ -291,7 +291,7 @@ async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> l
     async def look(key: bytes, node: str) -> None:
         async with turns:
             with_answer = await _shown(clients[node], key)
-            found.extend(View(name_of(key), node, shows) for shows in with_answer)
+            views.extend(View(name_of(key), node, shows) for shows in with_answer)
 
     try:
         async with asyncio.TaskGroup() as group:
@@ -301,7 +301,7 @@ async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> l
     finally:
         for client in clients.values():
             await client.aclose()
-    return found
+    return views
 
 
 async def _shown(client: Any, key: bytes) -> list[Any]:

@@ -18,7 +18,7 @@ from tests.nemesis import mixes
 from tests.nemesis.faults import cut
 from tests.nemesis.history import LOYAL, Call, Loss, Step, View, text_of, uid_of
 from tests.nemesis.run import Plan, Result
-from tests.nemesis.verdict import Verdict
+from tests.nemesis.verdict import HistoryChecker
 from tests.support import ROOT
 
 pytestmark = pytest.mark.thorough
@@ -36,9 +36,9 @@ def call(at_ms: int, kind: str, uid: str = "", status: str = "ok", key: str = "k
     return Call("u", at_ms, kind, key, at_ms * MS, (at_ms + 2_000) * MS, end_us, [step])
 
 
-def accused(calls: list[Call], shows: list[str] | int, *losses: Loss, key: str = "k") -> list[str]:
+def violated(calls: list[Call], shows: list[str] | int, *losses: Loss, key: str = "k") -> list[str]:
     """Return the invariants violated if two nodes return `shows` at rest."""
-    verdict = Verdict()
+    verdict = HistoryChecker()
     verdict.play(calls, losses)
     verdict.rest([View(key, node, shows) for node in ("n1", "n2")])
     return sorted({violation.number for violation in verdict.violations})
@@ -48,10 +48,10 @@ WRITTEN = [call(0, "put", "a"), call(10, "get", shows=["a"]), call(20, "put", "b
 
 
 def test_valid_history_has_no_violations() -> None:
-    assert accused(WRITTEN, ["b"]) == []
+    assert violated(WRITTEN, ["b"]) == []
     blind = call(22, "put", "c")
-    assert accused([*WRITTEN, blind], ["b", "c"]) == []
-    assert accused([*WRITTEN, call(30, "delete", "d", over=["b"])], []) == []
+    assert violated([*WRITTEN, blind], ["b", "c"]) == []
+    assert violated([*WRITTEN, call(30, "delete", "d", over=["b"])], []) == []
 
 
 @pytest.mark.parametrize(
@@ -70,15 +70,15 @@ def test_valid_history_has_no_violations() -> None:
 def test_invariant_violation_is_detected(
     calls: list[Call], shows: list[str], numbers: list[str]
 ) -> None:
-    assert accused(calls, shows) == numbers
+    assert violated(calls, shows) == numbers
 
 
 def test_unknown_write_may_be_absent_and_low_w_write_may_be_lost_with_a_disk() -> None:
     unknown = call(0, "put", "a", "info")
-    assert accused([unknown], []) == accused([unknown], ["a"]) == []
+    assert violated([unknown], []) == violated([unknown], ["a"]) == []
     weak = call(0, "put", "a", frail=True)
-    assert accused([weak], []) == ["I1"]
-    assert accused([weak], [], Loss("n1", 50 * MS)) == []
+    assert violated([weak], []) == ["I1"]
+    assert violated([weak], [], Loss("n1", 50 * MS)) == []
 
 
 def test_put_does_not_supersede_unread_siblings() -> None:
@@ -88,18 +88,18 @@ def test_put_does_not_supersede_unread_siblings() -> None:
         return msgspec.structs.replace(further, steps=[*refused.steps, *further.steps])
 
     calls = [call(0, "put", "a"), call(1, "put", "b"), unread(10, "c", ["a", "b"])]
-    assert accused(calls, ["a", "b", "c"]) == []
-    assert accused(calls, ["a", "c"]) == ["I1"]
+    assert violated(calls, ["a", "b", "c"]) == []
+    assert violated(calls, ["a", "c"]) == ["I1"]
     calls.append(unread(30, "d", ["a", "b", "c"]))
-    assert accused(calls, ["a", "b", "d"]) == []
+    assert violated(calls, ["a", "b", "d"]) == []
 
 
 def test_session_that_misses_its_own_write_is_detected() -> None:
     calls = [call(0, "put", "a"), call(10, "get")]
-    assert accused(calls, ["a"]) == []  # allowed outside a session, with sloppy quorums
+    assert violated(calls, ["a"]) == []  # allowed outside a session, with sloppy quorums
     for each in calls:
         each.habit = LOYAL
-    assert accused(calls, ["a"]) == ["I6"]
+    assert violated(calls, ["a"]) == ["I6"]
 
 
 def test_increment_counted_twice_or_lost_is_detected() -> None:
@@ -108,16 +108,16 @@ def test_increment_counted_twice_or_lost_is_detected() -> None:
     ]
     for each, amount in zip(calls, (5, 7), strict=True):
         each.amount = amount
-    assert accused(calls, 5, key="hits0") == accused(calls, 12, key="hits0") == []
-    assert accused(calls, 10, key="hits0") == accused(calls, 7, key="hits0") == ["I7"]
+    assert violated(calls, 5, key="hits0") == violated(calls, 12, key="hits0") == []
+    assert violated(calls, 10, key="hits0") == violated(calls, 7, key="hits0") == ["I7"]
 
 
 def test_call_that_misses_its_deadline_is_detected() -> None:
     late = call(0, "put", "a")
     late.ended_us = 3_000 * MS
-    assert accused([late], ["a"]) == ["I13"]
+    assert violated([late], ["a"]) == ["I13"]
     late.ended_us = 0
-    assert accused([late], ["a"]) == ["I13"]
+    assert violated([late], ["a"]) == ["I13"]
 
 
 def test_value_is_identified_by_its_first_line_and_verified_in_full() -> None:
@@ -225,11 +225,11 @@ def test_losing_three_disks_is_reported_as_data_loss() -> None:
 @pytest.mark.net
 @pytest.mark.slow
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
-    told = os.environ | {"TMPDIR": str(tmp_path)}
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
     running = subprocess.Popen(
         [sys.executable, "-m", "tests.nemesis", "run", "--mix", "pause,kill"],
         cwd=ROOT,
-        env=told,
+        env=environment,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
@@ -243,12 +243,12 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
 
 def mentioning(directory: Path) -> list[bytes]:
     """Return the command lines of processes that mention `directory`."""
-    found = []
+    matches = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = file.read_bytes()
         except OSError:
             continue
         if str(directory).encode() in line:
-            found.append(line)
-    return found
+            matches.append(line)
+    return matches

@@ -51,29 +51,29 @@ def play(
             storms, ends = {}, []
             for side, ring in rings.items():
                 plan = run.Plan(MIX, f"{seed}.{side}", minutes)
-                storms[side] = run.Storm(plan, directory / side, teller(side, say))
+                storms[side] = run.NemesisRun(plan, directory / side, prefixed_printer(side, say))
                 events = apart(schedule(plan.seed, MIX, minutes * 60, shim))
-                ends.append(threads.submit(endure, storms[side], ring, events))
+                ends.append(threads.submit(run_side, storms[side], ring, events))
             for end in ends:
                 end.result()
             mixed = {side: seen_of_others(side, ring) for side, ring in rings.items()}
     results = {}
-    for side, storm in storms.items():
-        storm.look_at_disks(rings[side], directory / side / "ring")
-        found = storm.judge()
+    for side, nemesis in storms.items():
+        nemesis.check_disks(rings[side], directory / side / "ring")
+        side_result = nemesis.check()
         if mixed[side]:
-            found = found._replace(verdict="invalid", why=mixed[side] + found.why)
-        results[side] = found
+            side_result = side_result._replace(verdict="invalid", why=mixed[side] + side_result.why)
+        results[side] = side_result
     return results
 
 
 def apart(events: list[Event]) -> list[Event]:
     """Drop overlapping faults, because two of the three nodes must stay up."""
-    found: list[Event] = []
+    disjoint: list[Event] = []
     for event in events:
-        if not found or event.at_s > found[-1].at_s + found[-1].lasts_s + RECOVERY_S:
-            found.append(event)
-    return found
+        if not disjoint or event.at_s > disjoint[-1].at_s + disjoint[-1].lasts_s + RECOVERY_S:
+            disjoint.append(event)
+    return disjoint
 
 
 def machines(directory: Path, side: str) -> Machines:
@@ -92,13 +92,13 @@ def make_staging(directory: Path, saved: Path) -> None:
         assert "a separate ring" in done.stdout, done.stdout
 
 
-def endure(storm: run.Storm, ring: Machines, events: list[Event]) -> None:
-    storm.rage(ring, events)
-    storm.settle(ring)
-    storm.read(ring)
+def run_side(nemesis: run.NemesisRun, ring: Machines, events: list[Event]) -> None:
+    nemesis.run_faults(ring, events)
+    nemesis.settle(ring)
+    nemesis.read(ring)
 
 
-def teller(side: str, say: Callable[[str], None]) -> Callable[[str], None]:
+def prefixed_printer(side: str, say: Callable[[str], None]) -> Callable[[str], None]:
     return lambda line: say(f"{side:11}{line}")
 
 
@@ -122,10 +122,10 @@ def seen_of_others(side: str, ring: Machines) -> list[str]:
     with ring.client(codec="utf8", timeout=30, r="all") as kv:
         keys = [entry.key for entry in kv.scan()]
         base = kv.get_many(list(BASE)).found
-    found = [f"{key} belongs to the {other} ring" for key in keys if other in key]
+    leaks = [f"{key} belongs to the {other} ring" for key in keys if other in key]
     if not any(side in key for key in keys):
-        found.append("none of this ring's own keys were found")
-    return found + [f"{key} is {base.get(key)!r}" for key in BASE if base.get(key) != BASE[key]]
+        leaks.append("none of this ring's own keys were found")
+    return leaks + [f"{key} is {base.get(key)!r}" for key in BASE if base.get(key) != BASE[key]]
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -18,7 +18,7 @@ from dynamo.sim.checkers.history import OK, Seen, Violation, Write
 from dynamo.sim.checkers.oracle import Oracle
 from tests.nemesis.history import (
     ALONE,
-    DAMAGED,
+    CORRUPT,
     DELETE,
     GET,
     LOYAL,
@@ -37,7 +37,7 @@ SLACK_US = 500_000
 Event = tuple[int, int, Callable[[], None]]  # time, 0 for a start or 1 for an end, action
 
 
-class Verdict:
+class HistoryChecker:
     """Checks one run. Call `play`, then `rest`, then read `violations`."""
 
     def __init__(self) -> None:
@@ -126,8 +126,8 @@ class Verdict:
         begun_ms = call.begun_us // 1_000
         if call.verb == "scan":
             due = [key for key in self.keys if key.startswith(key_of(call.key))]
-            found = [key_of(name) for name in cast(list[str], call.found)]
-            self.oracle.scanned(due, found, begun_ms, self._now_ms)
+            keys = [key_of(name) for name in cast(list[str], call.found)]
+            self.oracle.scanned(due, keys, begun_ms, self._now_ms)
         else:
             strict = any(step.strict for step in call.steps)
             self._merging.read(merged_key(call.key), call.found, begun_ms, strict)
@@ -198,9 +198,9 @@ class Verdict:
         """Return the uids of the values read, reporting any that are corrupt."""
         uids = []
         for uid in shows:
-            if uid.startswith(DAMAGED):
+            if uid.startswith(CORRUPT):
                 self.oracle.accuse("I14", key, f"{uid[1:]} was returned with corrupt contents")
-            uids.append(uid.removeprefix(DAMAGED))
+            uids.append(uid.removeprefix(CORRUPT))
         return uids
 
 

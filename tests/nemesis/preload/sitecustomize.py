@@ -15,9 +15,9 @@ HERE = "tcp://127.0.0.1:"
 
 
 def _source() -> str:
-    told = os.environ.get("NEMESIS_SOURCE", "")
+    configured = os.environ.get("NEMESIS_SOURCE", "")
     name = Path(sys.orig_argv[-1]).parent.name  # .../n3/node.toml
-    return told or (name[1:] if name[:1] == "n" and name[1:].isdigit() else "")
+    return configured or (name[1:] if name[:1] == "n" and name[1:].isdigit() else "")
 
 
 def _detour(connect, source):
