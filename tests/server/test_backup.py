@@ -43,8 +43,8 @@ def fill(ring: Ring, count: int = 50) -> Context:
 
 def restore(ring: Ring, name: str, backup: Path, capsys: Out) -> None:
     file = str(ring.path / name / "node.toml")
-    told = run_json(capsys, "restore", str(backup / name), "-c", file)
-    assert told["node"] == name
+    report = run_json(capsys, "restore", str(backup / name), "-c", file)
+    assert report["node"] == name
 
 
 def test_restoring_a_whole_ring_preserves_siblings_and_contexts(
@@ -52,9 +52,9 @@ def test_restoring_a_whole_ring_preserves_siblings_and_contexts(
 ) -> None:
     context = fill(ring)
     saved = tmp_path / "saved"
-    told = run_json(capsys, "backup", str(saved))
-    assert [note["node"] for note in told["nodes"]] == ring.nodes
-    assert told["missing"] == {}
+    report = run_json(capsys, "backup", str(saved))
+    assert [note["node"] for note in report["nodes"]] == ring.nodes
+    assert report["missing"] == {}
     with ring.client(timeout=10) as kv:
         kv.put("key0", "later than the backup")
     for name in ring.nodes:
@@ -90,8 +90,8 @@ def test_restored_node_catches_up_with_later_writes(
     ring.start("n2")
     ring.wait_converged(20)
     with ring.client(via="n2", timeout=10) as kv:
-        found = [kv.get(key) for key in ("key1", "key2", "key3", "key100")]
-    assert found == ["new", None, 3, "newer"]
+        values = [kv.get(key) for key in ("key1", "key2", "key3", "key100")]
+    assert values == ["new", None, 3, "newer"]
 
 
 def test_backup_and_restore_report_success_and_errors(
@@ -114,8 +114,8 @@ def test_backup_and_restore_report_success_and_errors(
         _, err = run_text(capsys, "restore", *args, code=exits.REFUSED)
         assert said in err
     ring.kill("n3")
-    told = run_json(capsys, "backup", str(tmp_path / "two"), code=exits.UNHEALTHY)
-    assert list(told["missing"]) == ["n3"]
+    report = run_json(capsys, "backup", str(tmp_path / "two"), code=exits.UNHEALTHY)
+    assert list(report["missing"]) == ["n3"]
 
 
 def test_backup_without_its_note_file_is_incomplete(tmp_path: Path) -> None:

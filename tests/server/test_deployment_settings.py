@@ -80,10 +80,10 @@ def test_a_host_name_that_the_machine_maps_to_loopback_stays_reachable(
 ) -> None:
     monkeypatch.setattr(discovery, "_resolve", lambda host: ["127.0.1.1"])
     settings = load(DEFAULT_FILE, environ | {"DYNAMO_NODE_CLIENT": f"{host}:7001"})
-    with closing(discovery.Discovery(settings)) as found:
-        while not (address := found.own_address()):
+    with closing(discovery.Discovery(settings)) as resolver:
+        while not (address := resolver.own_address()):
             time.sleep(0.001)
-        placed = found.settings_at(address)
+        placed = resolver.settings_at(address)
     assert (placed.bound(placed.peer).host, placed.me.host) == (listens, host)
 
 
@@ -100,10 +100,10 @@ def test_a_node_that_finds_no_other_node_logs_why(
     monkeypatch.setattr(discovery, "_resolve", lambda host: addresses)
     settings = load(DEFAULT_FILE, environ | {"DYNAMO_NODE_CLIENT": "127.0.0.1:7001"})
     node = Node(settings.config, settings.me, [], settings.cluster, MemoryStore(), Random(1))
-    with closing(discovery.Discovery(settings)) as found:
-        while len(found.seeds()) < len(addresses):
+    with closing(discovery.Discovery(settings)) as resolver:
+        while len(resolver.seeds()) < len(addresses):
             time.sleep(0.001)
-        lifecycle = Lifecycle(settings, node, found, "127.0.0.1")
+        lifecycle = Lifecycle(settings, node, resolver, "127.0.0.1")
         for now_ms in range(0, 60_000, 1_000):
             lifecycle.is_over(now_ms)
     assert caplog.text.count(message) == 1

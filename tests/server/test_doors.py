@@ -25,7 +25,7 @@ pytestmark = [
 ]
 
 
-def gets_in(port: int, patience_s: float = 0.2) -> bool:
+def can_connect(port: int, patience_s: float = 0.2) -> bool:
     with socket.socket() as asking:
         asking.settimeout(patience_s)
         return asking.connect_ex(("127.0.0.1", port)) == 0
@@ -36,36 +36,38 @@ def test_shut_port_keeps_connections_and_accepts_none_until_reopened() -> None:
         port = server.getsockname()[1]
         listener = listener_of(port)
         assert listener is not None
-        door = ListeningPort("client", listener, 0.5)
+        listening = ListeningPort("client", listener, 0.5)
         with socket.create_connection(("127.0.0.1", port)) as early:
             inside, _ = server.accept()
-            door.set_blocked(True)
-            assert not gets_in(port)
+            listening.set_blocked(True)
+            assert not can_connect(port)
             early.sendall(b"still here")
             assert inside.recv(100) == b"still here"
             inside.close()
-        door.set_blocked(False)
-        assert gets_in(port, 10)
-        door.close()
+        listening.set_blocked(False)
+        assert can_connect(port, 10)
+        listening.close()
 
 
 def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch) -> None:
     stats: Counter[str] = Counter()
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("", 0)) as two:
         clients, peers = (server.getsockname()[1] for server in (one, two))
-        found = ConnectionLimit(stats)
-        found.add("client", clients, 0.5)
-        found.add("peer", peers, 0.75)
+        limiter = ConnectionLimit(stats)
+        limiter.add("client", clients, 0.5)
+        limiter.add("peer", peers, 0.75)
         monkeypatch.setattr(connection_limit, "descriptor_limit", lambda: 100)
         monkeypatch.setattr(connection_limit, "_lowest_free", lambda limit: limit)
         expected = [(True, True), (False, True), (False, False), (False, True), (True, True)]
         open_to = []
         for used, (client, peer) in zip((49, 50, 75, 74, 10), expected, strict=True):
             monkeypatch.setattr(connection_limit, "open_descriptors", lambda used=used: used)
-            found.check(0)
+            limiter.check(0)
             patience_s = {True: 10, False: 0.05}
-            open_to.append((gets_in(clients, patience_s[client]), gets_in(peers, patience_s[peer])))
-        found.close()
+            open_to.append(
+                (can_connect(clients, patience_s[client]), can_connect(peers, patience_s[peer]))
+            )
+        limiter.close()
     assert open_to == expected
     assert stats["ports_shut"] == 2
 

@@ -49,7 +49,7 @@ PING = m.Ping(1)
 # --- ZAP handler cases ----------------------------------------------------------------------------
 
 
-class Door:
+class CurveServer:
     """A CURVE server socket, and an optional ZAP handler that accepts one key."""
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class Door:
     def open(self) -> None:
         self.port = self.socket.bind_to_random_port("tcp://127.0.0.1")
 
-    def lets_in(self, key: KeyPair | None, seconds: float = REFUSED_S) -> bool:
+    def accepts(self, key: KeyPair | None, seconds: float = REFUSED_S) -> bool:
         """Return whether a socket with this key, or with none, connects within `seconds`."""
         with zmq.Context() as outside, outside.socket(zmq.PUSH) as caller:
             caller.linger = 0
@@ -89,43 +89,43 @@ class Door:
 
 
 @pytest.fixture
-def door() -> Iterator[Door]:
-    found = Door()
-    yield found
-    found.context.destroy(linger=0)
+def curve() -> Iterator[CurveServer]:
+    server = CurveServer()
+    yield server
+    server.context.destroy(linger=0)
 
 
-def test_curve_without_a_zap_domain_accepts_any_key(door: Door) -> None:
+def test_curve_without_a_zap_domain_accepts_any_key(curve: CurveServer) -> None:
     """Keys alone are not enough: without a ZAP domain, nothing checks whose key it is."""
-    door.socket.curve_server = True
-    door.socket.curve_secretkey = door.server.secret.encode()
-    door.open()
-    assert door.lets_in(new_pair(), PATIENCE_S)
+    curve.socket.curve_server = True
+    curve.socket.curve_secretkey = curve.server.secret.encode()
+    curve.open()
+    assert curve.accepts(new_pair(), PATIENCE_S)
 
 
-def test_connections_are_rejected_without_a_zap_handler(door: Door) -> None:
-    require_authentication(door.socket, door.server, PEER)
-    door.open()
-    assert not door.lets_in(door.known)
+def test_connections_are_rejected_without_a_zap_handler(curve: CurveServer) -> None:
+    require_authentication(curve.socket, curve.server, PEER)
+    curve.open()
+    assert not curve.accepts(curve.known)
 
 
-def test_connections_are_rejected_after_the_zap_handler_stops(door: Door) -> None:
-    door.handle()
-    require_authentication(door.socket, door.server, PEER)
-    door.open()
-    assert door.lets_in(door.known, PATIENCE_S)
-    door.handler.close(linger=0)
-    door.handler = None
-    assert not door.lets_in(door.known)
+def test_connections_are_rejected_after_the_zap_handler_stops(curve: CurveServer) -> None:
+    curve.handle()
+    require_authentication(curve.socket, curve.server, PEER)
+    curve.open()
+    assert curve.accepts(curve.known, PATIENCE_S)
+    curve.handler.close(linger=0)
+    curve.handler = None
+    assert not curve.accepts(curve.known)
 
 
-def test_zap_handler_accepts_only_the_known_key(door: Door) -> None:
-    door.handle()
-    require_authentication(door.socket, door.server, PEER)
-    door.open()
-    assert door.lets_in(door.known, PATIENCE_S)
-    assert not door.lets_in(new_pair()), "a wrong key"
-    assert not door.lets_in(None), "no key at all"
+def test_zap_handler_accepts_only_the_known_key(curve: CurveServer) -> None:
+    curve.handle()
+    require_authentication(curve.socket, curve.server, PEER)
+    curve.open()
+    assert curve.accepts(curve.known, PATIENCE_S)
+    assert not curve.accepts(new_pair()), "a wrong key"
+    assert not curve.accepts(None), "no key at all"
 
 
 # --- A node ---------------------------------------------------------------------------------------
@@ -161,16 +161,16 @@ class Rig:
         return self.sockets[-1]
 
     def client(self, key: ClientKey) -> zmq.Socket[bytes]:
-        found = self.socket(zmq.DEALER)
-        key.set_on_socket(found)
-        found.connect(f"tcp://{self.settings.client}")
-        return found
+        socket = self.socket(zmq.DEALER)
+        key.set_on_socket(socket)
+        socket.connect(f"tcp://{self.settings.client}")
+        return socket
 
     def peer(self, key: KeyPair) -> zmq.Socket[bytes]:
-        found = self.socket(zmq.PUSH)
-        key.set_on_socket(found, port_pair(self.settings.cluster.secret, PEER).public)
-        found.connect(f"tcp://{self.settings.peer}")
-        return found
+        socket = self.socket(zmq.PUSH)
+        key.set_on_socket(socket, port_pair(self.settings.cluster.secret, PEER).public)
+        socket.connect(f"tcp://{self.settings.peer}")
+        return socket
 
     def key_for(self, name: str, *allow: tuple[str, str, str]) -> ClientKey:
         pair = new_pair()
@@ -200,9 +200,9 @@ class Rig:
 
 @pytest.fixture
 def rig(tmp_path: Path) -> Iterator[Rig]:
-    found = Rig(tmp_path / "ring")
-    yield found
-    found.close()
+    harness = Rig(tmp_path / "ring")
+    yield harness
+    harness.close()
 
 
 def test_peer_can_send_only_under_its_own_name(rig: Rig) -> None:
@@ -227,11 +227,11 @@ def test_rejected_peer_gets_an_auth_failure_and_connects_once_admitted(rig: Rig)
     """A joining node can connect before its key is gossiped. For its retries, see `refusals`."""
     key = new_pair()
     n3 = rig.peer(key)
-    rig.sockets.append(told := n3.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH))
+    rig.sockets.append(monitor := n3.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH))
     n3.disconnect(f"tcp://{rig.settings.peer}")
     n3.connect(f"tcp://{rig.settings.peer}")
-    rig.turn_until(lambda: told.poll(0))
-    assert recv_monitor_message(told)["value"] == 400
+    rig.turn_until(lambda: monitor.poll(0))
+    assert recv_monitor_message(monitor)["value"] == 400
     allow = [["node", "", ""]]
     body = {"name": "n3", "do": "new", "public": key.public, "allow": allow}
     change_key(rig.node.cluster, body)
@@ -280,12 +280,12 @@ def test_audit_log_records_denials_and_changes_but_no_secrets(
             rig.answer(client, STATUS)
         rig.client(admin).send(from_client(m.Change(1, 900, "stage", b'{"node": "n2"}')))
         rig.turn_until(lambda: rig.node.seen)
-    told = [(x.getMessage(), x.data) for x in caplog.records if x.name == "dynamo.audit"]
-    assert [data["by"] for _, data in told] == ["shop", "admin"], "fifty refusals are one line"
-    assert told[1][1]["verb"] == "stage"
+    entries = [(x.getMessage(), x.data) for x in caplog.records if x.name == "dynamo.audit"]
+    assert [data["by"] for _, data in entries] == ["shop", "admin"], "fifty refusals are one line"
+    assert entries[1][1]["verb"] == "stage"
     files = [*rig.directory.glob("*.key"), rig.directory / "cluster.secret"]
     secrets = [json.loads(file.read_text())["secret"] for file in files]
-    said = caplog.text + repr(rig.settings) + repr(admin) + "".join(repr(x) for _, x in told)
+    said = caplog.text + repr(rig.settings) + repr(admin) + "".join(repr(x) for _, x in entries)
     assert len(secrets) == 4
     assert not any(secret in said for secret in secrets)
 

@@ -40,7 +40,7 @@ PATIENCE_S = 10.0
 PORT_KEY = new_pair()
 
 
-class Other:
+class FakePeer:
     """Another node's peer port, which accepts, rejects or ignores connections."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Rig:
         self.cluster = cluster_state(Config(partitions=8), members[0], members, keys=keys)
         self.cluster.confirm()
         self.handshake_monitor = HandshakeMonitor(self.cluster)
-        self.others = [Other() for _ in range(3)]
+        self.others = [FakePeer() for _ in range(3)]
         self.now_ms = 1_000
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.sockets: list[zmq.Socket[bytes]] = []
@@ -120,9 +120,9 @@ class Rig:
 
 @pytest.fixture
 def rig() -> Iterator[Rig]:
-    found = Rig()
-    yield found
-    found.close()
+    harness = Rig()
+    yield harness
+    harness.close()
 
 
 def test_node_rejected_by_all_peers_serves_again_once_accepted(rig: Rig) -> None:
@@ -311,16 +311,16 @@ class Nodes:
 
 def _soon(done: Callable[[], object]) -> bool:
     until = time.monotonic() + 30
-    while not (found := done()) and time.monotonic() < until:
+    while not (succeeded := done()) and time.monotonic() < until:
         time.sleep(0.1)
-    return bool(found)
+    return bool(succeeded)
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    found = Nodes(tmp_path, 4)
-    yield found
-    found.close()
+    ring = Nodes(tmp_path, 4)
+    yield ring
+    ring.close()
 
 
 @pytest.mark.timeout(180)

@@ -53,19 +53,19 @@ def refusal(tmp_path: Path, text: str = GOOD, **environ: str) -> str:
 
 
 def test_valid_file_loads_with_paths_relative_to_it(tmp_path: Path) -> None:
-    found = settings(tmp_path)
-    assert found.name == "n1"
-    assert found.client == Address("127.0.0.1", 7001)
-    assert found.data_dir == tmp_path / "n1"
-    assert found.durability == "fsync"
-    assert found.config.probe_ms == 500
-    assert found.members[1] == Member("n2", "127.0.0.1", 7002, 7102, "east", 2)
-    assert found.label.startswith("shop/")
-    assert "1024 partitions" in found.label
+    loaded = settings(tmp_path)
+    assert loaded.name == "n1"
+    assert loaded.client == Address("127.0.0.1", 7001)
+    assert loaded.data_dir == tmp_path / "n1"
+    assert loaded.durability == "fsync"
+    assert loaded.config.probe_ms == 500
+    assert loaded.members[1] == Member("n2", "127.0.0.1", 7002, 7102, "east", 2)
+    assert loaded.label.startswith("shop/")
+    assert "1024 partitions" in loaded.label
 
 
 def test_environment_overrides_the_file(tmp_path: Path) -> None:
-    found = settings(
+    loaded = settings(
         tmp_path,
         DYNAMO_NODE_DURABILITY="memory",
         DYNAMO_NODE_FAULTS="true",
@@ -74,10 +74,10 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
         DYNAMO_TUNING_PROBE_MS="700",
         DYNAMO_URL="dynamo://127.0.0.1:9",  # a client setting, which nodes ignore
     )
-    assert found.durability == "memory"
-    assert found.faults
-    assert found.data_dir == tmp_path / "elsewhere" / "n1"
-    assert (found.config.partitions, found.config.probe_ms) == (64, 700)
+    assert loaded.durability == "memory"
+    assert loaded.faults
+    assert loaded.data_dir == tmp_path / "elsewhere" / "n1"
+    assert (loaded.config.partitions, loaded.config.probe_ms) == (64, 700)
 
 
 @pytest.mark.parametrize(
@@ -154,23 +154,23 @@ def with_secret(tmp_path: Path) -> None:
 
 def test_joining_node_has_seeds_and_no_initial_members(tmp_path: Path) -> None:
     with_secret(tmp_path)
-    found = settings(tmp_path, JOINER)
-    assert found.members == []
-    assert found.seeds == ["127.0.0.1:7101", "127.0.0.1:7102"]  # excluding itself
-    assert found.me == Member("n3", "127.0.0.1", 7003, 7103, "west")
-    assert found.cluster == settings(tmp_path).cluster
+    loaded = settings(tmp_path, JOINER)
+    assert loaded.members == []
+    assert loaded.seeds == ["127.0.0.1:7101", "127.0.0.1:7102"]  # excluding itself
+    assert loaded.me == Member("n3", "127.0.0.1", 7003, 7103, "west")
+    assert loaded.cluster == settings(tmp_path).cluster
 
 
 def test_seeds_of_an_initial_member_are_the_other_members(tmp_path: Path) -> None:
-    found = settings(tmp_path)
-    assert found.me is found.members[0]
-    assert found.seeds == ["127.0.0.1:7102"]
+    loaded = settings(tmp_path)
+    assert loaded.me is loaded.members[0]
+    assert loaded.seeds == ["127.0.0.1:7102"]
 
 
 def test_seeds_from_the_command_line_or_environment_override_the_file(tmp_path: Path) -> None:
     with_secret(tmp_path)
-    found = settings(tmp_path, JOINER, DYNAMO_CLUSTER_SEEDS="127.0.0.1:7105, 127.0.0.1:7106")
-    assert found.seeds == ["127.0.0.1:7105", "127.0.0.1:7106"]
+    loaded = settings(tmp_path, JOINER, DYNAMO_CLUSTER_SEEDS="127.0.0.1:7105, 127.0.0.1:7106")
+    assert loaded.seeds == ["127.0.0.1:7105", "127.0.0.1:7106"]
     assert load(tmp_path / "node.toml", {}, join=["127.0.0.1:7107"]).seeds == ["127.0.0.1:7107"]
     bare = JOINER.replace("seeds =", "# seeds =")
     (tmp_path / "node.toml").write_text(bare)
@@ -249,8 +249,8 @@ def test_non_loopback_node_requires_authentication_or_insecure(tmp_path: Path) -
     wrong = refusal(tmp_path, wide)
     assert "n1 has no authentication, and 10.0.0.1 can be reached from other machines" in wrong
     assert "\n  dynamo config init secured --hosts 10.0.0.1,10.0.0.1\n" in wrong
-    found = load(tmp_path / "node.toml", {}, insecure=True)
-    assert (str(found.peer), found.auth_mode) == ("10.0.0.1:7101", "open")
+    loaded = load(tmp_path / "node.toml", {}, insecure=True)
+    assert (str(loaded.peer), loaded.auth_mode) == ("10.0.0.1:7101", "open")
     assert settings(tmp_path).auth_mode == "loopback"
 
 
@@ -331,10 +331,10 @@ def test_the_first_node_makes_the_secret_and_all_share_it(tmp_path: Path) -> Non
 
 
 def test_secret_does_not_appear_in_repr(tmp_path: Path) -> None:
-    found = settings(tmp_path)
-    shown = repr(found) + str(found) + repr(found.cluster) + str(found.cluster)
-    assert repr(found.cluster.secret)[2:-1] not in shown
-    assert found.cluster.secret.hex() not in shown
+    loaded = settings(tmp_path)
+    shown = repr(loaded) + str(loaded) + repr(loaded.cluster) + str(loaded.cluster)
+    assert repr(loaded.cluster.secret)[2:-1] not in shown
+    assert loaded.cluster.secret.hex() not in shown
 
 
 def test_a_secret_that_others_may_read_is_refused(tmp_path: Path) -> None:

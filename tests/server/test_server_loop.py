@@ -28,7 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.embedded.processes import free_ports
 from dynamo.server import admission, loop, send_queues
-from dynamo.server import peers as visiting
+from dynamo.server import peers as peers_module
 from dynamo.server.log_events import EVENT_MESSAGES
 from dynamo.server.loop import Server, StartError
 from dynamo.server.send_queues import batches
@@ -64,21 +64,21 @@ class Rig:
         return self.sockets[-1]
 
     def client(self, **options: int) -> zmq.Socket[bytes]:
-        found = self.socket(zmq.DEALER)
+        socket = self.socket(zmq.DEALER)
         for name, value in options.items():
-            found.setsockopt(getattr(zmq, name), value)
-        found.connect(f"tcp://127.0.0.1:{self.ports[0]}")
-        return found
+            socket.setsockopt(getattr(zmq, name), value)
+        socket.connect(f"tcp://127.0.0.1:{self.ports[0]}")
+        return socket
 
     def peer_out(self) -> zmq.Socket[bytes]:
-        found = self.socket(zmq.PUSH)
-        found.connect(f"tcp://127.0.0.1:{self.ports[1]}")
-        return found
+        socket = self.socket(zmq.PUSH)
+        socket.connect(f"tcp://127.0.0.1:{self.ports[1]}")
+        return socket
 
     def peer_in(self) -> zmq.Socket[bytes]:
-        found = self.socket(zmq.PULL)
-        found.bind(f"tcp://127.0.0.1:{self.ports[3]}")
-        return found
+        socket = self.socket(zmq.PULL)
+        socket.bind(f"tcp://127.0.0.1:{self.ports[3]}")
+        return socket
 
     def turn_until(self, done: Callable[[], object]) -> None:
         deadline = time.monotonic() + PATIENCE_S
@@ -147,7 +147,7 @@ print(rig.answers())
 @pytest.fixture(autouse=True)
 def _patient_backlogs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frames must not expire while a slow machine establishes a connection."""
-    monkeypatch.setattr(visiting, "PEER_HOLD_MS", int(PATIENCE_S * 1000))
+    monkeypatch.setattr(peers_module, "PEER_HOLD_MS", int(PATIENCE_S * 1000))
 
 
 @pytest.fixture
@@ -242,9 +242,9 @@ def test_connected_but_unresponsive_peer_is_reconnected(
     first = peers.queue("n2", mute_ms)
     peers.maintain(mute_ms)
     rig.node.mute_ms = mute_ms
-    peers.maintain(mute_ms + visiting.RECONNECT_MS - 1)
+    peers.maintain(mute_ms + peers_module.RECONNECT_MS - 1)
     assert peers.queue("n2", mute_ms) is first
-    peers.maintain(mute_ms + visiting.RECONNECT_MS + visiting.CHECK_MS)
+    peers.maintain(mute_ms + peers_module.RECONNECT_MS + peers_module.CHECK_MS)
     assert peers.queue("n2", mute_ms) is not first
 
 
@@ -495,7 +495,7 @@ def record(port: int, incarnation: int = 1) -> tuple[Any, ...]:
     return (incarnation, "127.0.0.1", port + 1, port, "")
 
 
-class Place:
+class PeerListener:
     """The listening socket of another node."""
 
     def __init__(self, rig: Rig) -> None:
@@ -518,7 +518,7 @@ class Place:
 
 def test_peer_gets_a_send_queue_when_discovered_and_a_new_one_when_it_moves(rig: Rig) -> None:
     cluster, peers = rig.node.cluster, rig.server._peers
-    old, new = Place(rig), Place(rig)
+    old, new = PeerListener(rig), PeerListener(rig)
     rig.node.outbox.append(("n3", PING))
     rig.server.turn(0)
     assert rig.node.stats["frames_blocked"] == 1, "nobody knows n3"
@@ -532,7 +532,7 @@ def test_peer_gets_a_send_queue_when_discovered_and_a_new_one_when_it_moves(rig:
 
 
 def test_backlog_follows_a_peer_to_its_new_address(rig: Rig) -> None:
-    cluster, new = rig.node.cluster, Place(rig)
+    cluster, new = rig.node.cluster, PeerListener(rig)
     cluster.merge("n/n3", record(free_ports(1)[0]))
     for seq in range(3):
         rig.node.outbox.append(("n3", m.Ping(seq)))
@@ -546,29 +546,29 @@ def test_removed_node_gets_replies_over_a_temporary_connection(
 ) -> None:
     clock = [1_000_000]
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
-    cluster, peers, place = rig.node.cluster, rig.server._peers, Place(rig)
-    cluster.merge("n/n3", record(place.port))
-    assert place.hears("n3", m.Ping(1))
+    cluster, peers, listener = rig.node.cluster, rig.server._peers, PeerListener(rig)
+    cluster.merge("n/n3", record(listener.port))
+    assert listener.hears("n3", m.Ping(1))
     rig.send_peer(PING)  # n2 is not listening, so the frame is queued
     assert len(peers.polled) == 1
     cluster.merge("w/n3", (1, REMOVED, 1, 0))
     cluster.merge("w/n2", (2, REMOVED, 1, 0))
     rig.server.turn(0)
     assert (peers._queues, peers.polled) == ({}, [])
-    assert place.hears("n3", m.Ping(2))
+    assert listener.hears("n3", m.Ping(2))
     assert list(peers._temporary) == ["n3"]
-    clock[0] += visiting.IDLE_MS
+    clock[0] += peers_module.IDLE_MS
     rig.server.turn(0)
     assert not peers._temporary
 
 
 def test_a_seed_is_reached_by_its_address_until_its_name_is_known(rig: Rig) -> None:
-    peers, place = rig.server._peers, Place(rig)
-    seed = f"@127.0.0.1:{place.port}"
-    assert place.hears(seed, GOSSIP)
+    peers, listener = rig.server._peers, PeerListener(rig)
+    seed = f"@127.0.0.1:{listener.port}"
+    assert listener.hears(seed, GOSSIP)
     assert (list(peers._temporary), sorted(peers._queues)) == ([seed], ["n2"])
-    rig.node.cluster.merge("n/n3", record(place.port))
-    assert place.hears(seed, GOSSIP)
+    rig.node.cluster.merge("n/n3", record(listener.port))
+    assert listener.hears(seed, GOSSIP)
     assert (list(peers._temporary), sorted(peers._queues)) == ([], ["n2", "n3"])
 
 
@@ -582,12 +582,12 @@ def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> Non
 
 def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
-    for port in free_ports(3 * visiting.TEMPORARY_QUEUES_MAX):
+    for port in free_ports(3 * peers_module.TEMPORARY_QUEUES_MAX):
         rig.node.outbox.append((f"@127.0.0.1:{port}", GOSSIP))
     rig.server.turn(0)
     peers = rig.server._peers
-    assert len(peers._temporary) == visiting.TEMPORARY_QUEUES_MAX
-    assert len(peers.polled) <= visiting.TEMPORARY_QUEUES_MAX + 1
+    assert len(peers._temporary) == peers_module.TEMPORARY_QUEUES_MAX
+    assert len(peers.polled) <= peers_module.TEMPORARY_QUEUES_MAX + 1
     assert rig.answers()
 
 
@@ -627,22 +627,22 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     rig.server.turn(0)
     say(4, 4)
     ghosts(3)
-    for number in range(visiting.NON_MEMBERS_MAX + 50):
+    for number in range(peers_module.NON_MEMBERS_MAX + 50):
         say(1, number, f"x{number}")
-    rig.turn_until(lambda: len(rig.node.seen) == visiting.NON_MEMBERS_MAX + 51)
-    assert len(rig.server._peers._non_member_boots) == visiting.NON_MEMBERS_MAX
+    rig.turn_until(lambda: len(rig.node.seen) == peers_module.NON_MEMBERS_MAX + 51)
+    assert len(rig.server._peers._non_member_boots) == peers_module.NON_MEMBERS_MAX
 
 
 def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: Rig) -> None:
     """PC2."""
-    rig, place, push = faulty, Place(faulty), faulty.peer_out()
+    rig, listener, push = faulty, PeerListener(faulty), faulty.peer_out()
     client = rig.client()
     client.send(from_client(m.Faults(5, 1000, ["n3"])))
     rig.receive(client)
     push.send(frames.encode_frame(rig.tag, "n3", 1, 0, [PING]))
     rig.turn_until(lambda: rig.node.stats["frames_blocked"] == 1)
-    rig.node.cluster.merge("n/n3", record(place.port))
-    rig.node.outbox += [("n3", PING), (f"@127.0.0.1:{place.port}", GOSSIP)]
+    rig.node.cluster.merge("n/n3", record(listener.port))
+    rig.node.outbox += [("n3", PING), (f"@127.0.0.1:{listener.port}", GOSSIP)]
     rig.server.turn(0)
     rig.server.turn(0)
     assert rig.node.stats["frames_blocked"] == 3
@@ -730,8 +730,8 @@ class Process:
         assert self.popen.stdout is not None
         line = self.popen.stdout.readline()
         assert line, self.end()
-        found: dict[str, Any] = json.loads(line)
-        return found
+        announcement: dict[str, Any] = json.loads(line)
+        return announcement
 
     def end(self) -> tuple[int, str, str]:
         """Return the exit code, and the remaining stdout and stderr."""
@@ -814,7 +814,7 @@ def test_exit_with_stdin_stops_the_node_at_end_of_input(start: Callable[..., Pro
 def test_a_second_process_on_the_directory_or_the_port_is_refused(
     start: Callable[..., Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The exit code allows a service manager to retry (see `test_starts`)."""
+    """The exit code allows a service manager to retry (see `test_startup_failures`)."""
     start().ready()
     code, out, err = start().end()
     assert (code, out) == (1, "")

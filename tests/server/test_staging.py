@@ -42,11 +42,11 @@ class Site:
         self.folder = folder
         self.capsys = capsys
         self.processes: dict[str, subprocess.Popen[str]] = {}
-        told = run_json(
+        report = run_json(
             capsys, "config", "init", str(folder), "--nodes", str(nodes), *options,
             "--client-port", str(client), "--peer-port", str(peer),
         )  # fmt: skip
-        self.url = told["url"]
+        self.url = report["url"]
         self.ports = {*range(client, client + nodes), *range(peer, peer + nodes)}
         key = folder / "admin.key"
         self.key = str(key) if key.exists() else ""
@@ -54,7 +54,7 @@ class Site:
     def file(self, name: str) -> str:
         return str(self.folder / f"{name}.toml")
 
-    def told(self, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+    def init_report(self, *argv: str, code: int = exits.OK) -> dict[str, Any]:
         """Run a command against this ring and return its JSON output."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("DYNAMO_KEY", self.key)
@@ -70,7 +70,7 @@ class Site:
         for process in self.processes.values():
             assert process.stdout is not None
             assert json.loads(process.stdout.readline())["ready"]
-        self.told("health", "--wait", "60s")
+        self.init_report("health", "--wait", "60s")
 
     def stop(self) -> None:
         for process in self.processes.values():
@@ -85,8 +85,8 @@ class Site:
 
     def restore(self, saved: Path) -> None:
         for name in NAMES:
-            told = run_json(self.capsys, "restore", str(saved / name), "-c", self.file(name))
-            assert told["own_ring"] is True
+            report = run_json(self.capsys, "restore", str(saved / name), "-c", self.file(name))
+            assert report["own_ring"] is True
 
     def client(self) -> dynamo.Client:
         return dynamo.connect(self.url, key=self.key, timeout=10)
@@ -113,7 +113,7 @@ def production(
             kv.delete(ORDERS[0])
             kv.put("cart", "left", context=None)
             kv.put("cart", "right", context=None)
-        site.told("backup", str(tmp_path / "saved"))
+        site.init_report("backup", str(tmp_path / "saved"))
         yield site, tmp_path / "saved"
     finally:
         site.stop()
@@ -128,13 +128,13 @@ def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
     for name in NAMES:
         cluster, rows = read_space(staging.folder / name, RING)
         assert cluster == load(Path(staging.file(name)), os.environ).label
-        found = [msgspec.msgpack.decode(row) for key, row in rows.items() if key[:2] == b"n/"]
-        assert {port for record in found for port in record[2:4]} < staging.ports
+        records = [msgspec.msgpack.decode(row) for key, row in rows.items() if key[:2] == b"n/"]
+        assert {port for record in records for port in record[2:4]} < staging.ports
         assert b"place" not in read_space(staging.folder / name, META)[1], "it would ask there"
     try:
         staging.start()
         before = {key: ["real"] for key in ORDERS[1:]} | {"cart": ["left", "right"]}
-        assert {key: sorted(found) for key, found in staging.holds().items()} == before
+        assert {key: sorted(records) for key, records in staging.holds().items()} == before
 
         with staging.client() as toy, real.client() as kv:
             toy.put_many(dict.fromkeys(ORDERS, "trial"))
@@ -148,8 +148,8 @@ def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
         for restarted in (staging, real, staging):
             restarted.restart()
             for site, expected in ((staging, in_staging), (real, in_real)):
-                assert {key: sorted(found) for key, found in site.holds().items()} == expected
-                known = site.told("status")["nodes"]
+                assert {key: sorted(records) for key, records in site.holds().items()} == expected
+                known = site.init_report("status")["nodes"]
                 assert {int(node["address"].rpartition(":")[2]) for node in known} < site.ports
         for sign in ("a node has changed its address", "refused a frame", "another process"):
             assert sign not in staging.logs() + real.logs()
@@ -163,7 +163,7 @@ def test_staging_and_production_stay_consistent_while_nodes_crash(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     results = twins.play(request.config.getoption("--minutes"), "side by side", tmp_path, print)
-    assert {side: (found.verdict, found.why) for side, found in results.items()} == {
+    assert {side: (outcome.verdict, outcome.why) for side, outcome in results.items()} == {
         "production": ("valid", []),
         "staging": ("valid", []),
     }
@@ -207,10 +207,10 @@ def test_nodes_restored_on_separate_machines_derive_the_same_new_secret(
         machine = tmp_path / f"machine-{name}"
         machine.mkdir()
         shutil.copy(staging.file(name), machine)
-        told = run_json(
+        report = run_json(
             staging.capsys, "restore", str(saved / name), "-c", str(machine / f"{name}.toml")
         )
-        assert told["own_ring"] is True
+        assert report["own_ring"] is True
         secrets.append((machine / "cluster.secret").read_text())
         store = open_store(machine / name, "fsync", read_space(machine / name, RING)[0], name)
         assert (store.unclean, store.fresh) == (True, False), "new actors, and no evidence"

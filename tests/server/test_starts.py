@@ -75,7 +75,7 @@ def test_only_errors_that_need_an_operator_prevent_a_restart(error: Exception, c
 
 
 def test_store_opening_errors_are_classified() -> None:
-    kinds = [type(opening_error(DATA, found)) for found in ("Corruption", "comparator", "x")]
+    kinds = [type(opening_error(DATA, text)) for text in ("Corruption", "comparator", "x")]
     assert kinds == [StoreDamaged, StoreMismatch, StoreError]
     assert type(opening_error(DATA, "While lock file")) is StoreLocked
     assert disk_problem(StoreError("anything else")) == ""
@@ -117,9 +117,9 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
-    found = Node(tmp_path)
-    yield found
-    found.close()
+    runner = Node(tmp_path)
+    yield runner
+    runner.close()
 
 
 def line_of(stream: object) -> str:

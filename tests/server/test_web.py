@@ -27,8 +27,7 @@ from dynamo.embedded import layout
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.net.addresses import Address
-from dynamo.server import scrapes as scraping
-from dynamo.server import web
+from dynamo.server import scrapes, web
 from dynamo.server.config import ConfigError, load
 from dynamo.server.loop import Server, StartError
 from dynamo.server.scrapes import HttpProcess
@@ -40,7 +39,7 @@ parser = pytest.importorskip("prometheus_client.parser", reason="needs the metri
 HOST = "127.0.0.1"
 
 
-class Lone:
+class SingleNode:
     """A ring of one node with an HTTP port."""
 
     def __init__(self, tmp_path: Path) -> None:
@@ -64,16 +63,16 @@ class Lone:
     def health(self) -> tuple[int, dict[str, Any]]:
         status, body = self.get("/healthz")
         assert body.endswith("}\n")
-        found: dict[str, Any] = json.loads(body)
-        return status, found
+        report: dict[str, Any] = json.loads(body)
+        return status, report
 
     def await_health(self, status: int) -> dict[str, Any]:
         deadline = time.monotonic() + 20
         while True:
-            found = self.health()
-            if found[0] == status:
-                return found[1]
-            assert time.monotonic() < deadline, found
+            report = self.health()
+            if report[0] == status:
+                return report[1]
+            assert time.monotonic() < deadline, report
             time.sleep(0.1)
 
 
@@ -97,14 +96,14 @@ def samples(text: str) -> dict[tuple[str, tuple[str, ...]], float]:
 
 
 @pytest.fixture(scope="module")
-def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lone]:
-    made = Lone(tmp_path_factory.mktemp("web"))
+def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SingleNode]:
+    made = SingleNode(tmp_path_factory.mktemp("web"))
     yield made
     made.process.kill()
 
 
 @pytest.mark.net
-def test_serving_node_is_healthy_and_counts_client_requests(lone: Lone) -> None:
+def test_serving_node_is_healthy_and_counts_client_requests(lone: SingleNode) -> None:
     assert lone.await_health(200) == {"node": "n1", "ready": True, "why": ""}
     with dynamo.connect(lone.url, timeout=10) as kv:
         for number in range(40):
@@ -113,18 +112,18 @@ def test_serving_node_is_healthy_and_counts_client_requests(lone: Lone) -> None:
     time.sleep(web.CACHE_S)
     status, text = lone.get("/metrics")
     assert status == 200
-    found = samples(text)
-    assert found["dynamo_requests_total", ("put", "ok")] == 40
-    assert found["dynamo_requests_total", ("get", "ok")] == 40
-    timed = [found["dynamo_request_duration_seconds_count", (kind,)] for kind in ("put", "get")]
+    scraped = samples(text)
+    assert scraped["dynamo_requests_total", ("put", "ok")] == 40
+    assert scraped["dynamo_requests_total", ("get", "ok")] == 40
+    timed = [scraped["dynamo_request_duration_seconds_count", (kind,)] for kind in ("put", "get")]
     assert 0 < sum(timed) <= 8
-    assert found["dynamo_keys", ()] == 40
-    assert found["dynamo_ready", ()] == 1
-    assert found["process_resident_memory_bytes", ()] > 1 << 20
+    assert scraped["dynamo_keys", ()] == 40
+    assert scraped["dynamo_ready", ()] == 1
+    assert scraped["process_resident_memory_bytes", ()] > 1 << 20
 
 
 @pytest.mark.net
-def test_other_paths_methods_and_garbage_are_refused(lone: Lone) -> None:
+def test_other_paths_methods_and_garbage_are_refused(lone: SingleNode) -> None:
     assert lone.get("/")[0] == lone.get("/metrics/x")[0] == 404
     assert lone.get("/metrics", "POST")[0] == lone.get("/healthz", "DELETE")[0] == 405
     assert lone.get("/healthz?x=1", "HEAD") == (200, "")
@@ -142,7 +141,7 @@ def exchange(port: int, sent: bytes) -> bytes:
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_idle_and_non_reading_connections_do_not_block_others(lone: Lone) -> None:
+def test_idle_and_non_reading_connections_do_not_block_others(lone: SingleNode) -> None:
     began = time.monotonic()
     idle = [socket.create_connection((HOST, lone.port), timeout=20) for _ in range(50)]
     deaf = socket.socket()
@@ -166,13 +165,13 @@ def test_idle_and_non_reading_connections_do_not_block_others(lone: Lone) -> Non
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_paused_node_is_unhealthy_until_resumed(lone: Lone) -> None:
+def test_paused_node_is_unhealthy_until_resumed(lone: SingleNode) -> None:
     lone.await_health(200)
     lone.process.pause()
     try:
-        found = lone.await_health(503)
-        assert found["ready"] is False
-        assert "n1 is stalled" in found["why"]
+        report = lone.await_health(503)
+        assert report["ready"] is False
+        assert "n1 is stalled" in report["why"]
         assert lone.get("/metrics")[0] == 503
     finally:
         lone.process.resume()
@@ -181,7 +180,7 @@ def test_paused_node_is_unhealthy_until_resumed(lone: Lone) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: Lone) -> None:
+def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: SingleNode) -> None:
     lone.await_health(200)
     (answering,) = children(lone.process.pid)
     os.kill(answering, signal.SIGTERM)  # ignored, as it may be sent to the whole group
@@ -204,10 +203,10 @@ def runs(pid: int) -> bool:
 
 
 def children(pid: int) -> list[int]:
-    found = []
+    pids = []
     for task in Path(f"/proc/{pid}/task").iterdir():
-        found += [int(child) for child in (task / "children").read_text().split()]
-    return found
+        pids += [int(child) for child in (task / "children").read_text().split()]
+    return pids
 
 
 @pytest.mark.thorough
@@ -229,16 +228,16 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
     *ports, port = free_ports(5)
     settings = write_settings(tmp_path, ports, False, "")
     node = Sleeper(settings)
-    scrapes = HttpProcess("n1", Address(HOST, port))
+    http = HttpProcess("n1", Address(HOST, port))
     report = {"node": "n1", "ready": True, "why": "", "metrics": []}
     answers: list[float] = []
 
     def answer() -> None:
         answers.append(time.monotonic())
-        scrapes.send_report(report)
+        http.send_report(report)
 
-    server = Server(settings, node, {scrapes.descriptor: answer})
-    scrapes.open()
+    server = Server(settings, node, {http.descriptor: answer})
+    http.open()
     running = threading.Thread(target=server.run)
     running.start()
     try:
@@ -260,7 +259,7 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
         server.stop()
         running.join()
         server.close()
-        scrapes.close()
+        http.close()
 
 
 # --- listening addresses --------------------------------------------------------------------------
@@ -276,12 +275,12 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
 
 @pytest.mark.net
 def test_metrics_port_in_use_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scraping, "BIND_S", 0.1)
+    monkeypatch.setattr(scrapes, "BIND_S", 0.1)
     with socket.create_server((HOST, 0)) as taken:
-        scrapes = HttpProcess("n1", Address(HOST, taken.getsockname()[1]))
+        http = HttpProcess("n1", Address(HOST, taken.getsockname()[1]))
         with pytest.raises(StartError, match=r"Choose another one for node\.metrics"):
-            scrapes.open()
-        scrapes.close()
+            http.open()
+        http.close()
 
 
 @pytest.mark.net
@@ -289,18 +288,18 @@ def test_a_process_that_cannot_be_started_is_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (port,) = free_ports(1)
-    monkeypatch.setattr(scraping, "RESTART_S", 0.01)
-    scrapes = HttpProcess("n1", Address(HOST, port))
+    monkeypatch.setattr(scrapes, "RESTART_S", 0.01)
+    http = HttpProcess("n1", Address(HOST, port))
     try:
         with monkeypatch.context() as patch:
             patch.setattr("sys.executable", "/missing/python")
-            scrapes.open()
+            http.open()
             while "cannot start the metrics HTTP process" not in caplog.text:
-                assert scrapes._supervisor.is_alive()
+                assert http._supervisor.is_alive()
                 time.sleep(0.01)
         assert ask(port, "/missing")[0] == 404
     finally:
-        scrapes.close()
+        http.close()
 
 
 def test_non_loopback_metrics_address_requires_an_explicit_opt_in(tmp_path: Path) -> None:
@@ -339,7 +338,9 @@ def test_open_metrics_flag_does_not_imply_insecure(
     for host in (HOST, "10.0.0.1"):
         file.write_text(text.replace("{0}", host))
         main(["node", "start", "-c", str(file), flag])
-    assert [found.auth_mode for found in seen] == ["loopback", "open"][: 1 + (flag == "--insecure")]
+    assert [loaded.auth_mode for loaded in seen] == ["loopback", "open"][
+        : 1 + (flag == "--insecure")
+    ]
 
 
 # --- request counters -----------------------------------------------------------------------------

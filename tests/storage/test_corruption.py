@@ -74,8 +74,8 @@ class Guard:
         if self.failed:
             return []
         try:
-            found: list[Any] = self.node.step(*args)
-            return found
+            outbox: list[Any] = self.node.step(*args)
+            return outbox
         except StoreError as error:
             self.failed = str(error)
             return []
@@ -170,7 +170,7 @@ def copy_of_one_moment(path: Path, copy: Path) -> None:
     """Take a consistent copy of a directory that background threads may be changing."""
 
     def listed() -> set[tuple[str, int]]:
-        return {(found.name, found.stat().st_size) for found in os.scandir(path)}
+        return {(entry.name, entry.stat().st_size) for entry in os.scandir(path)}
 
     while True:
         with suppress(OSError, shutil.Error):  # a file was deleted during the copy
@@ -368,9 +368,9 @@ class Trial(Ring):
             for key, req in sent:
                 answer = answers.get(req)
                 if answer is not None and isinstance(answer, m.GetOk):
-                    found = [payload.decode(errors="replace") for _, payload in answer.values]
-                    if found != [self.truth[key]]:
-                        self.wrong.append(f"{via} returned {_names(found)} for {key}")
+                    values = [payload.decode(errors="replace") for _, payload in answer.values]
+                    if values != [self.truth[key]]:
+                        self.wrong.append(f"{via} returned {_names(values)} for {key}")
 
     def _judge(self) -> None:
         node = self.nodes["n1"]
@@ -439,7 +439,7 @@ def cut(name: str, share: float) -> Callable[[Path], None]:
     """Return a function that truncates the largest file matching `name`."""
 
     def harm(path: Path) -> None:
-        file = max(path.glob(name), key=lambda found: found.stat().st_size)
+        file = max(path.glob(name), key=lambda entry: entry.stat().st_size)
         os.truncate(file, int(file.stat().st_size * share))
 
     return harm
@@ -621,11 +621,11 @@ class Clients:
             while not self._stop.is_set():
                 key = rng.choice(mine)
                 try:
-                    found = kv.get(key)["n"]
-                    if found != self.known[key]:
-                        self.wrong.append(f"{key} is {found}, not {self.known[key]}")
-                    kv.put(key, {"n": found + 1, "text": key * 40})
-                    self.known[key] = found + 1
+                    counter = kv.get(key)["n"]
+                    if counter != self.known[key]:
+                        self.wrong.append(f"{key} is {counter}, not {self.known[key]}")
+                    kv.put(key, {"n": counter + 1, "text": key * 40})
+                    self.known[key] = counter + 1
                     self.done += 1
                 except (dynamo.DynamoError, TypeError) as error:
                     self.wrong.append(f"{key}: {error}")
@@ -643,8 +643,8 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
     tables = []
     for name in ("n1", "n2", "n3"):
         open_database(path / name / "data", False).database.close()  # flushes the log to a table
-        found = (path / name / "data").glob("*.sst")
-        tables.append(max(found, key=lambda table: table.stat().st_size))
+        files = (path / name / "data").glob("*.sst")
+        tables.append(max(files, key=lambda table: table.stat().st_size))
     damaged_store.flip(tables[0], 20_000)
     damaged_store.overwrite(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
     os.truncate(tables[2], tables[2].stat().st_size * 9 // 10)
@@ -688,8 +688,11 @@ def measure(count: int) -> int:
                 print(f"{trial.path.name}, {trial.when}, {trial.what}: {words}", flush=True)
     outcomes = ("undetected", "corrected", "healed", "restarted")
     print(f"{'':36}" + "".join(f"{outcome:>15}" for outcome in outcomes))
-    for (how, when), found in table.items():
-        print(f"{how + ', ' + when:36}" + "".join(f"{found[outcome]:15,}" for outcome in outcomes))
+    for (how, when), case_results in table.items():
+        print(
+            f"{how + ', ' + when:36}"
+            + "".join(f"{case_results[outcome]:15,}" for outcome in outcomes)
+        )
     print(
         f"{count:,} trials in {time.monotonic() - began:.0f} s; {wrong} violated I14; "
         f"{lost:,} keys corrupt on all nodes, all reported"

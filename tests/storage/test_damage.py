@@ -299,7 +299,7 @@ def test_lost_hints_are_reported_under_the_hints_space(tmp_path: Path) -> None:
 # --- Random corruption ----------------------------------------------------------------------------
 
 
-def harm(path: Path, rng: random.Random, how: str) -> str:
+def corrupt_file(path: Path, rng: random.Random, how: str) -> str:
     """Corrupt one file, usually a table, because tables make up most of a large store."""
     files = [file for file in sorted(path.iterdir()) if file.is_file() and file.stat().st_size]
     chosen = rng.choice(tables(path) if rng.random() < 0.6 else files)
@@ -319,7 +319,7 @@ def try_any(rows: Rows, path: Path, how: str, count: int) -> None:
     rng = random.Random(f"{how}/{count}")
     for _ in range(count):
         rows.copy(path)
-        what = harm(path, rng, how)
+        what = corrupt_file(path, rng, how)
         try:
             store, losses = open_with_losses(path)
             check_rows(rows, store, losses)

@@ -211,11 +211,11 @@ def test_number_of_failure_notes_is_bounded(
 def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    found = []
+    suspected = []
     for before, now in [("5", "5"), ("5", "6"), ("", "6"), ("5", ""), ("", "")]:
         monkeypatch.setattr(failures, "_file_system_id", lambda path, now=now: now)
-        found.append(failures.may_have_lost_writes({"run": "1", "mount": before}, Path()))
-    assert found == [False, True, False, False, False]
+        suspected.append(failures.may_have_lost_writes({"run": "1", "mount": before}, Path()))
+    assert suspected == [False, True, False, False, False]
     assert not failures.may_have_lost_writes({}, Path()), "a store from an earlier release"
 
 
@@ -251,17 +251,17 @@ def test_dot_is_not_reused_after_a_disk_failure(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
-    found = [hand.values(name) for name in hand.owners()]
+    values = [hand.values(name) for name in hand.owners()]
     hand.stores[hand.owners()[0]].close()
-    assert found == [["v1", "v2", "v3"]] * 3
+    assert values == [["v1", "v2", "v3"]] * 3
 
     disk.unmount()
     disk.format(64 << 20)
     monkeypatch.setattr(runs, "may_have_lost_unsynced", lambda path, last: False)
     hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
-    found = [hand.values(name) for name in hand.owners()]
+    values = [hand.values(name) for name in hand.owners()]
     hand.stores[hand.owners()[0]].close()
-    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
+    assert values == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
         "the bug leaves one dot with two values"
     )
 

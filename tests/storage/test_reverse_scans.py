@@ -40,8 +40,8 @@ def test_a_reverse_scan_reports_a_corrupt_block_and_continues(tmp_path):
     overwrite(table, table.stat().st_size // 2)
     store, losses = open_with_losses(rows.path)
     assert not losses
-    found = list(store.scan_reverse(OBJECTS, b"", b"\xff"))
+    scanned = list(store.scan_reverse(OBJECTS, b"", b"\xff"))
     assert losses
-    assert found == list(store.scan(OBJECTS))[::-1]
+    assert scanned == list(store.scan(OBJECTS))[::-1]
     assert check_rows(rows, store, losses) > 0
     store.close()

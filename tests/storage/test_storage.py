@@ -225,11 +225,11 @@ def test_scan_end_bound_survives_memory_reuse(disk: Disk) -> None:
     fill(disk.store, *names)
     disk.store.commit()
     for count in range(50):
-        found = []
+        scanned = []
         for key, _ in disk.store.scan(OBJECTS, end=b"%05d" % count):
-            found.append(key)
+            scanned.append(key)
             bytes(bytearray(b"\0%05d" % (99 - count)))  # may reuse the memory of the bound
-        assert found == names[:count]
+        assert scanned == names[:count]
 
 
 def test_a_page_of_big_values_ends_early(disk: Disk) -> None:
@@ -297,12 +297,12 @@ class Model:
                 del self.seen[at, key]
 
     def rows(self, space: int, start: bytes, end: bytes | None, limit: int | None) -> list[Any]:
-        found = sorted(
+        scanned = sorted(
             (key, value)
             for (at, key), value in self.seen.items()
             if at == space and start <= key and (end is None or key < end)
         )
-        return found[:limit]
+        return scanned[:limit]
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -335,8 +335,8 @@ def play(rng: random.Random, model: Model, disk: Disk, step: int) -> None:
         assert store.get(space, key) == model.seen.get((space, key))
     elif act == "scan":
         limit = rng.choice((None, 1, 5))
-        found = rows(store, space, start=start, end=end, limit=limit)
-        assert found == model.rows(space, start, end, limit)
+        scanned = rows(store, space, start=start, end=end, limit=limit)
+        assert scanned == model.rows(space, start, end, limit)
     elif act == "die":
         disk.die()
         model.seen = dict(model.committed)
@@ -588,11 +588,11 @@ def test_interval_store_syncs_once_per_interval_and_on_request(tmp_path: Path) -
         (0.5, True, False, "write"),
         (0.1, False, True, "flush"),
     ]
-    for number, (passed_s, write, told, expected) in enumerate(story):
+    for number, (passed_s, write, requested, expected) in enumerate(story):
         clock.now_s += passed_s
         if write:
             store.put(OBJECTS, b"%d" % number, b"1")
-        store.commit(sync=told)
+        store.commit(sync=requested)
         assert (seen.pop() if seen else None) == expected, number
         assert not seen
     store.close()
@@ -758,13 +758,13 @@ def test_reserve_scales_down_on_a_small_disk_and_an_inaccessible_one_is_not_call
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    found = []
-    for told in (51 << 20, 49 << 20, 51 << 20, -1):
-        free = told
+    states = []
+    for free_bytes in (51 << 20, 49 << 20, 51 << 20, -1):
+        free = free_bytes
         fill(store, b"a")
         store.commit()
-        found.append(store.has_free_space())
-    assert found == [True, False, True, False]
+        states.append(store.has_free_space())
+    assert states == [True, False, True, False]
     assert "not accessible" in store.directory_error()
     free = 0
     assert (store.has_free_space(), store.directory_error()) == (False, "")
@@ -940,23 +940,23 @@ def test_copy_is_detected_with_any_copy_method_even_at_the_original_path(
     assert not run(path), "the copy is reported only once"
 
 
-def noted(path: Path) -> dict[str, Any]:
+def run_record(path: Path) -> dict[str, Any]:
     """Return the run record that the last process left in the store."""
     database = open_database(path, False)[0]
-    found = json.loads(database[rocks._RUN])
+    record = json.loads(database[rocks._RUN])
     database.close()
-    return found
+    return record
 
 
 def test_run_record_of_an_earlier_release_is_checked_by_inode_and_ctime(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     run(path)
-    found = noted(path)
+    record = run_record(path)
     file = (path / "place").stat()
-    assert found["place"] == [file.st_ino, file.st_ctime_ns], "earlier releases check this field"
+    assert record["place"] == [file.st_ino, file.st_ctime_ns], "earlier releases check this field"
     database = open_database(path, False)[0]
-    del found["born"]
-    database[rocks._RUN] = json.dumps(found).encode()
+    del record["born"]
+    database[rocks._RUN] = json.dumps(record).encode()
     database.close()
     own_again(path)
     assert run(path)
@@ -970,7 +970,10 @@ def test_copy_detection_uses_inodes_without_birth_times(
     path = tmp_path / "n1"
     monkeypatch.setattr(file_identity, "_statx", lambda: None)
     run(path)
-    assert noted(path)["born"] == [[(path / "place").stat().st_ino, 0], [path.stat().st_ino, 0]]
+    assert run_record(path)["born"] == [
+        [(path / "place").stat().st_ino, 0],
+        [path.stat().st_ino, 0],
+    ]
     own_again(path)
     assert not run(path)
     monkeypatch.undo()
@@ -993,7 +996,7 @@ class Listener:
         store.report_losses(lambda *loss: self.heard.append(loss))
 
 
-def damaged_store() -> MemoryStore:
+def corrupt_store() -> MemoryStore:
     store = MemoryStore()
     for number in range(8):
         store.put(OBJECTS, b"%d" % number, b"value %d" % number)
@@ -1008,7 +1011,7 @@ def keys_of(store: MemoryStore) -> bytes:
 
 @pytest.mark.parametrize("read", ["get", "scan", "compact"])
 def test_loss_is_reported_before_the_call_that_finds_it_returns(read):
-    store = damaged_store()
+    store = corrupt_store()
     listener = Listener(store)
     assert store.get(OBJECTS, b"1") == b"value 1"
     assert listener.heard == []
@@ -1024,7 +1027,7 @@ def test_loss_is_reported_before_the_call_that_finds_it_returns(read):
 
 
 def test_loss_is_reported_again_until_the_next_commit():
-    store = damaged_store()
+    store = corrupt_store()
     assert store.get(OBJECTS, b"3") is None  # no listener yet
     store.commit()
     assert Listener(store).heard == [(OBJECTS, b"2", b"5")]
@@ -1040,7 +1043,7 @@ def test_loss_is_reported_again_until_the_next_commit():
 
 
 def test_writes_over_a_damaged_range_survive_and_old_rows_stay_lost():
-    store = damaged_store()
+    store = corrupt_store()
     listener = Listener(store)
     store.put(OBJECTS, b"2", b"new")
     store.commit()

@@ -79,15 +79,15 @@ def read_until(process: subprocess.Popen[str], last: str) -> list[str]:
 
 def check_rows(store: Any, confirmed: list[int]) -> set[int]:
     """Check that confirmed batches exist and all are complete. Return the batch numbers."""
-    found: dict[int, int] = {}
+    counts: dict[int, int] = {}
     for key, value in store.scan(OBJECTS):
         number = int(key.split(b"-")[0])
         assert value == b"%d" % number * 50
-        found[number] = found.get(number, 0) + 1
-    assert set(found.values()) <= {BATCH_ROWS}, "a batch was partially applied"
-    assert set(found) == {int(key) for key, _ in store.scan(HINTS)}
-    assert set(confirmed) <= set(found), "a confirmed batch is missing"
-    return set(found)
+        counts[number] = counts.get(number, 0) + 1
+    assert set(counts.values()) <= {BATCH_ROWS}, "a batch was partially applied"
+    assert set(counts) == {int(key) for key, _ in store.scan(HINTS)}
+    assert set(confirmed) <= set(counts), "a confirmed batch is missing"
+    return set(counts)
 
 
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
