@@ -60,31 +60,33 @@ def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, 
     """
     # Imported late, so that the application loads the native storage library only for a copy.
     from dynamo.net.key_files import SecretFileError
-    from dynamo.server import rehome
+    from dynamo.server import separate_ring
     from dynamo.storage import StoreDamaged, StoreError
 
     try:
-        before = rehome.read_secret_file(path / SECRET)
+        before = separate_ring.read_secret_file(path / SECRET)
         if before is None:
             return  # no node has ever started
-        secret = rehome.derive_secret(before, str(path), identity_of(path))
+        secret = separate_ring.derive_secret(before, str(path), identity_of(path))
         folders = {entry.name: path / entry.name / "data" for entry in entries}
         held = {name: data for name, data in folders.items() if (data / "CURRENT").exists()}
-        weights = rehome.weights(next(iter(held.values()))) if held else {}
+        weights = separate_ring.weights(next(iter(held.values()))) if held else {}
         members = [
             Member(x.name, HOST, x.client_port, x.peer_port, x.zone, weights.get(x.name, 1))
             for x in entries
         ]
         relabel = partial(re.sub, r"/[0-9a-f]+,", f"/{secret.id},")
         for name, data in held.items():
-            rehome.convert(data, name, rehome.RingLayout(members, partitions, n), relabel)
+            separate_ring.convert(
+                data, name, separate_ring.RingLayout(members, partitions, n), relabel
+            )
         secret.write(path / SECRET, replace=True)
     except StoreDamaged as error:
         raise ConfigurationError(
             f"{path} is an incomplete copy, probably made while the ring was writing: copy it "
             "again while the ring is closed"
         ) from error
-    except (rehome.RestoreError, StoreError, SecretFileError) as error:
+    except (separate_ring.RestoreError, StoreError, SecretFileError) as error:
         raise ConfigurationError(
             f"{path} is a copy of another ring's directory and cannot be made independent: {error}"
         ) from error

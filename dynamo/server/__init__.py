@@ -7,8 +7,7 @@ send_queues  outgoing queues, bounded in bytes
 log_events   log messages for core events and membership changes
 timing       request counts and latencies
 metrics      node metrics, which `exposition` formats for Prometheus
-scrapes      manages the HTTP process, which is implemented in `web`
-admin        client for administrative requests to running nodes
+http_process manages the HTTP process, which is implemented in `web`
 logs         structured logging to stderr
 main         startup, shutdown and exit codes
 """

@@ -259,35 +259,35 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
     Returns None if the backup belongs to the ring in `settings`. Raises BackupError if neither is
     possible.
     """
-    from dynamo.server import rehome
+    from dynamo.server import separate_ring
 
     secret = secret_path(file)
     try:
-        own = rehome.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
+        own = separate_ring.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
         if own is None:
             return None
-        layout = rehome.layout_of(settings)
-        rehome.check(backup / DATA, settings.name, layout)
-    except (rehome.RestoreError, StoreError) as error:
+        layout = separate_ring.layout_of(settings)
+        separate_ring.check(backup / DATA, settings.name, layout)
+    except (separate_ring.RestoreError, StoreError) as error:
         raise BackupError(str(error)) from None
 
     def convert(data: Path) -> None:
         own.write(secret)
         label = load_settings(file).label  # the secret is part of it
-        rehome.convert(data, settings.name, layout, lambda _: label)
+        separate_ring.convert(data, settings.name, layout, lambda _: label)
 
     return convert
 
 
 def has_moved(backup: Path, settings: Settings) -> bool:
     """Whether the node's addresses are known to have changed since the backup."""
-    from dynamo.server import rehome
+    from dynamo.server import separate_ring
 
     try:
-        return bool((backup / CONFIG_FILE).stat().st_size) and rehome.has_moved(
+        return bool((backup / CONFIG_FILE).stat().st_size) and separate_ring.has_moved(
             settings, backup / CONFIG_FILE
         )
-    except (rehome.RestoreError, OSError):
+    except (separate_ring.RestoreError, OSError):
         return False
 
 

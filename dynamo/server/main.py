@@ -55,11 +55,11 @@ from dynamo.server.exit_codes import (
     exit_code,
     is_address_error,
 )
+from dynamo.server.http_process import HttpProcess
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError, monotonic_ms
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
-from dynamo.server.scrapes import HttpProcess
 from dynamo.server.timing import RequestStats
 from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
 

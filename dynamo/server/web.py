@@ -1,4 +1,4 @@
-"""Serves a node's /healthz and /metrics from a separate process (see `scrapes`).
+"""Serves a node's /healthz and /metrics from a separate process (see `http_process`).
 
     GET /healthz    200 {"ready": true, ...} if the node is ready, otherwise 503 with the reason
     GET /livez      200 while the node's event loop responds, even if it is not ready

@@ -17,7 +17,7 @@ from dynamo.embedded import copies, pipes
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import Ring
-from dynamo.server import rehome
+from dynamo.server import separate_ring
 from dynamo.server.keyring import RingSecret
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(120)]
@@ -30,7 +30,7 @@ def ring(path: Path, **options: Any) -> Ring:
 
 
 def secret(path: Path) -> RingSecret | None:
-    return rehome.read_secret_file(path / "cluster.secret")
+    return separate_ring.read_secret_file(path / "cluster.secret")
 
 
 def values(opened: Ring) -> list[Any]:
@@ -141,14 +141,14 @@ def test_interrupted_opening_of_a_copy_is_completed_by_the_next(
     with ring(tmp_path / "shop") as opened:
         fill(opened, "real")
     play = shutil.copytree(tmp_path / "shop", tmp_path / "play")
-    handed_over, done = rehome.reassign, []
+    handed_over, done = separate_ring.reassign, []
 
     def stop_at_the_third(*arguments: Any) -> None:
         if len(done) == 2:
             raise KeyboardInterrupt
         done.append(handed_over(*arguments))
 
-    monkeypatch.setattr(rehome, "reassign", stop_at_the_third)
+    monkeypatch.setattr(separate_ring, "reassign", stop_at_the_third)
     with pytest.raises(KeyboardInterrupt):
         ring(play).open()
     monkeypatch.undo()

@@ -18,7 +18,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import META, RING
 from dynamo.server import backup as backups
-from dynamo.server import rehome
+from dynamo.server import separate_ring
 from dynamo.server.config import load
 from dynamo.server.keyring import RingSecret, replace_ring_secret
 from dynamo.storage import open_store
@@ -310,11 +310,11 @@ def test_derived_secret_depends_on_every_input_and_is_hidden_from_repr() -> None
     secret = RingSecret("ab" * 8, "cd" * 32)
     assert "cd" not in repr(secret)
     made = [
-        rehome.derive_secret(secret, "a", 1),
-        rehome.derive_secret(secret, "a", 2),
-        rehome.derive_secret(secret, "b", 1),
+        separate_ring.derive_secret(secret, "a", 1),
+        separate_ring.derive_secret(secret, "a", 2),
+        separate_ring.derive_secret(secret, "b", 1),
         secret,
     ]
     assert len(set(made)) == 4
-    assert rehome.derive_secret(secret, "a", 1) == made[0]
+    assert separate_ring.derive_secret(secret, "a", 1) == made[0]
     assert [len(part) for part in made[0]] == [16, 64]

@@ -27,10 +27,10 @@ from dynamo.embedded import layout
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.net.addresses import Address
-from dynamo.server import scrapes, web
+from dynamo.server import http_process, web
 from dynamo.server.config import ConfigError, load
+from dynamo.server.http_process import HttpProcess
 from dynamo.server.loop import Server, StartError
-from dynamo.server.scrapes import HttpProcess
 from dynamo.server.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from tests.support.stub_node import StubNode, write_settings
 
@@ -275,7 +275,7 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
 
 @pytest.mark.net
 def test_metrics_port_in_use_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrapes, "BIND_S", 0.1)
+    monkeypatch.setattr(http_process, "BIND_S", 0.1)
     with socket.create_server((HOST, 0)) as taken:
         http = HttpProcess("n1", Address(HOST, taken.getsockname()[1]))
         with pytest.raises(StartError, match=r"Choose another one for node\.metrics"):
@@ -288,7 +288,7 @@ def test_a_process_that_cannot_be_started_is_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (port,) = free_ports(1)
-    monkeypatch.setattr(scrapes, "RESTART_S", 0.01)
+    monkeypatch.setattr(http_process, "RESTART_S", 0.01)
     http = HttpProcess("n1", Address(HOST, port))
     try:
         with monkeypatch.context() as patch:
