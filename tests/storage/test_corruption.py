@@ -42,7 +42,7 @@ from dynamo.storage.directory import open_database
 from dynamo.storage.offline import SalvageReader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
-from tests.support import damaged_store
+from tests.support import corrupt_store
 from tests.support.manual_ring import ManualRing
 
 pytestmark = pytest.mark.thorough
@@ -447,15 +447,15 @@ def cut(name: str, share: float) -> Callable[[Path], None]:
 
 def blot_log(path: Path) -> None:
     (log,) = (file for file in path.glob("*.log") if file.stat().st_size)
-    damaged_store.overwrite(log, log.stat().st_size // 2, PAGE)
+    corrupt_store.overwrite(log, log.stat().st_size // 2, PAGE)
 
 
 @pytest.fixture(scope="module")
-def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[damaged_store.Rows]:
+def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[corrupt_store.Rows]:
     """A store with rows in tables and in its log."""
     with pytest.MonkeyPatch.context() as patch:
         hide_copies(patch)
-        rows = damaged_store.Rows(tmp_path_factory.mktemp("rows") / "n1")
+        rows = corrupt_store.Rows(tmp_path_factory.mktemp("rows") / "n1")
         store = RocksStore(rows.path, "fsync", "ring", "n1")
         for number in range(30):
             key = b"%04d" % (number * 7)
@@ -476,7 +476,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[damaged_store.R
     ids=["a table without its end", "a manifest without its end", "a page of the log"],
 )
 def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
-    killed: damaged_store.Rows, tmp_path: Path, harm: Callable[[Path], None]
+    killed: corrupt_store.Rows, tmp_path: Path, harm: Callable[[Path], None]
 ) -> None:
     for after in range(20, 260, 30):
         path = killed.copy(tmp_path / f"n1-{after}")
@@ -488,10 +488,10 @@ def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
         if store is not None:
             store.close(clean=False)
         del store
-        again, losses = damaged_store.open_with_losses(kill.leave())
+        again, losses = corrupt_store.open_with_losses(kill.leave())
         try:
-            damaged_store.check_rows(killed, again, losses)
-            damaged_store.use(again)
+            corrupt_store.check_rows(killed, again, losses)
+            corrupt_store.use(again)
         except (AssertionError, StoreError) as error:
             raise AssertionError(f"killed at {kill.where}") from error
         finally:
@@ -502,12 +502,12 @@ def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
 
 
 def test_get_of_the_first_or_last_row_of_a_lost_block_reports_the_loss(
-    killed: damaged_store.Rows, tmp_path: Path
+    killed: corrupt_store.Rows, tmp_path: Path
 ) -> None:
-    def damaged() -> tuple[Any, list[damaged_store.Loss]]:
+    def damaged() -> tuple[Any, list[corrupt_store.Loss]]:
         path = killed.copy(tmp_path / "n1")
-        damaged_store.overwrite(damaged_store.tables(path)[-1], 50_000)
-        return damaged_store.open_with_losses(path)
+        corrupt_store.overwrite(corrupt_store.tables(path)[-1], 50_000)
+        return corrupt_store.open_with_losses(path)
 
     store, losses = damaged()
     left = dict(store.scan(OBJECTS))
@@ -522,16 +522,16 @@ def test_get_of_the_first_or_last_row_of_a_lost_block_reports_the_loss(
 
 
 def test_truncated_table_keeps_the_rows_after_a_corrupt_page(
-    killed: damaged_store.Rows, tmp_path: Path
+    killed: corrupt_store.Rows, tmp_path: Path
 ) -> None:
     path = killed.copy(tmp_path / "n1")
-    table = damaged_store.tables(path)[-1]
-    damaged_store.overwrite(table, 8_192, PAGE)
-    damaged_store.flip(table, 40_000)
+    table = corrupt_store.tables(path)[-1]
+    corrupt_store.overwrite(table, 8_192, PAGE)
+    corrupt_store.flip(table, 40_000)
     os.truncate(table, table.stat().st_size - 100)
-    store, losses = damaged_store.open_with_losses(path)
-    assert 0 < damaged_store.check_rows(killed, store, losses) < 100
-    damaged_store.use(store)
+    store, losses = corrupt_store.open_with_losses(path)
+    assert 0 < corrupt_store.check_rows(killed, store, losses) < 100
+    corrupt_store.use(store)
     store.close()
 
 
@@ -540,7 +540,7 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
 ) -> None:
     """The store's identity rows are in such tables and have no checksum of their own."""
     path = tmp_path / "n1"
-    store, _ = damaged_store.open_with_losses(path)
+    store, _ = corrupt_store.open_with_losses(path)
     store.put(OBJECTS, b"key", b"value")
     store.commit()
     store._db.flush()
@@ -549,10 +549,10 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
         copy = tmp_path / f"copy{at}"
         shutil.copytree(path, copy)
         for table in copy.glob("*.sst"):
-            damaged_store.flip(table, at)
+            corrupt_store.flip(table, at)
         for file in copy.glob("MANIFEST-*"):
-            damaged_store.overwrite(file, 0, PAGE)
-        again, _ = damaged_store.open_with_losses(copy)
+            corrupt_store.overwrite(file, 0, PAGE)
+        again, _ = corrupt_store.open_with_losses(copy)
         assert again.get(OBJECTS, b"key") in (b"value", None)
         assert again.unclean
         again.close()
@@ -560,32 +560,32 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
 
 def test_flipped_bit_in_deleted_rows_does_not_fail_the_store(tmp_path: Path) -> None:
     """Only a compaction encounters it; no read does."""
-    store, losses = damaged_store.open_with_losses(tmp_path / "n1")
+    store, losses = corrupt_store.open_with_losses(tmp_path / "n1")
     for number in range(2_000):
         store.put(TREES, b"%04d" % number, random.Random(number).randbytes(50))
     store.commit()
     store._db.flush()
-    (table,) = damaged_store.tables(tmp_path / "n1")
+    (table,) = corrupt_store.tables(tmp_path / "n1")
     store.delete_range(TREES, b"", None)
     store.commit()
     store._db.flush()
-    damaged_store.flip(table, 50_000)
-    damaged_store.use(store)
+    corrupt_store.flip(table, 50_000)
+    corrupt_store.use(store)
     store.close()
     assert losses == []
 
 
 def test_flipped_bit_in_the_manifest_does_not_prevent_table_repair(
-    killed: damaged_store.Rows, tmp_path: Path
+    killed: corrupt_store.Rows, tmp_path: Path
 ) -> None:
     path = killed.copy(tmp_path / "n1")
-    store, losses = damaged_store.open_with_losses(path)
-    damaged_store.use(store)  # compact now, so that the table corrupted below is not replaced
+    store, losses = corrupt_store.open_with_losses(path)
+    corrupt_store.use(store)  # compact now, so that the table corrupted below is not replaced
     for file in path.glob("MANIFEST-*"):
-        damaged_store.flip(file, 30)
+        corrupt_store.flip(file, 30)
     live = [path / table["name"].lstrip("/") for table in store._db.live_files()]
-    damaged_store.overwrite(max(live, key=lambda table: table.stat().st_size), 50_000)
-    assert 0 < damaged_store.check_rows(killed, store, losses) < 60
+    corrupt_store.overwrite(max(live, key=lambda table: table.stat().st_size), 50_000)
+    assert 0 < corrupt_store.check_rows(killed, store, losses) < 60
     store.close()
 
 
@@ -645,8 +645,8 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
         open_database(path / name / "data", False).database.close()  # flushes the log to a table
         files = (path / name / "data").glob("*.sst")
         tables.append(max(files, key=lambda table: table.stat().st_size))
-    damaged_store.flip(tables[0], 20_000)
-    damaged_store.overwrite(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
+    corrupt_store.flip(tables[0], 20_000)
+    corrupt_store.overwrite(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
     os.truncate(tables[2], tables[2].stat().st_size * 9 // 10)
     with dynamo.local(nodes=5, path=path) as ring:
         pids = {name: ring._process(name).pid for name in ring.nodes}

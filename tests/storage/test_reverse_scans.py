@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
 from dynamo.storage import contract, open_store
-from tests.support.damaged_store import Rows, check_rows, open_with_losses, overwrite, tables
+from tests.support.corrupt_store import Rows, check_rows, open_with_losses, overwrite, tables
 
 
 @pytest.mark.parametrize("durability", ["memory", "interval"])

@@ -1,7 +1,7 @@
 """Corrupt store files: readable data is served, and lost ranges are reported.
 
-    python -m pytest tests/storage/test_damage.py
-    python -m pytest tests/storage/test_damage.py -m slow       400 of each kind
+    python -m pytest tests/storage/test_repair.py
+    python -m pytest tests/storage/test_repair.py -m slow       400 of each kind
 
 The tables are written by RocksDB. Reopening the store empties its caches, so that reads go to the
 files.
@@ -23,7 +23,7 @@ from dynamo.storage.losses import LOSSES_FILE
 from dynamo.storage.repair.bit_flips import flipped_bit, repair_log
 from dynamo.storage.repair.blocks import DRAFT
 from dynamo.storage.rocks import RocksStore
-from tests.support.damaged_store import (
+from tests.support.corrupt_store import (
     KEYS,
     Rows,
     check_rows,
