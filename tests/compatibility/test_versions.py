@@ -91,7 +91,7 @@ def test_messages_keep_their_numbers_and_gain_fields_only_at_the_end():
 
 def test_items_of_the_ring_gain_fields_only_at_the_end():
     for kind, was in ITEMS.items():
-        assert " ".join(items.KINDS[kind].made._fields).startswith(was), kind
+        assert " ".join(items.KINDS[kind].item_type._fields).startswith(was), kind
 
 
 def test_frame_encoding_is_unchanged():
