@@ -138,7 +138,7 @@ class Node:
         keys: Mapping[str, AccessKeyRecord] | None = None,
         bootstrap: Sequence[str] = (),
     ) -> None:
-        """`initial_members` bootstrap a new ring; `seeds` are "host:port" peer addresses of one to join.
+        """`initial_members` create a ring; `seeds` are "host:port" peer addresses of one to join.
 
         Both apply only if the store has no ring. `keys` are the ring's initial access keys by name;
         the caller enforces them through `access`. `bootstrap` names the nodes that create a ring if

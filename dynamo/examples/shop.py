@@ -25,7 +25,7 @@ import dynamo
 COOKIE_S = 30 * 86_400
 
 
-def create_app(kv: dynamo.Bucket[Any]) -> Flask:
+def make(kv: dynamo.Bucket[Any]) -> Flask:
     """Create the Flask application. All its threads share the client `kv`."""
     app = Flask("shop")
     carts = kv.bucket("carts", merge=dynamo.merge.union)
@@ -59,7 +59,7 @@ def create_app(kv: dynamo.Bucket[Any]) -> Flask:
 def main(ring: Any) -> None:
     """Send one customer's requests to two application servers."""
     with ring.client(via="n1") as one, ring.client(via="n4") as other:
-        here, there = create_app(one).test_client(), create_app(other).test_client()
+        here, there = make(one).test_client(), make(other).test_client()
         print("Ada looks at tea:      ", here.post("/ada/session/tea").get_json())
         print("She adds it:           ", here.post("/ada/cart/tea").get_json())
         print("Jam, on another server:", there.post("/ada/cart/jam").get_json())
@@ -71,7 +71,7 @@ def __getattr__(name: str) -> Any:
     """Create `app` for gunicorn on first access, connected to DYNAMO_URL."""
     if name != "app":
         raise AttributeError(name)
-    globals()["app"] = app = create_app(dynamo.connect())
+    globals()["app"] = app = make(dynamo.connect())
     return app
 
 
