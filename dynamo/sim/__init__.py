@@ -10,7 +10,6 @@
     cluster      the environment in which the production nodes run
     checkers     the invariants and their checkers
     hardware     simulated disks, processes, clocks and network
-    ring         the nodes and faults behind `harness`
 
     from dynamo.sim import run
     report = run(7)

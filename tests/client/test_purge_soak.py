@@ -12,7 +12,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.values.context import peek
-from dynamo.sim.ring import LoggingCaller
+from dynamo.sim.runs.application_ring import LoggingCaller
 
 TTL = 0.05
 # Short deadlines bring each purge forward, to about half a second after the expiry.

@@ -18,7 +18,7 @@ import dynamo
 import dynamo.embedded.ring
 import dynamo.sim
 from dynamo.sim.harness import scheduler
-from dynamo.sim.ring import PLANS
+from dynamo.sim.runs.application_ring import PLANS
 from tests.support.pages import DOCS, ROOT, blocks
 
 # The manual's example, verbatim; `test_the_manual_shows_this_example` checks that.

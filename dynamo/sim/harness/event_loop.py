@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any
 
 from dynamo.client.api.aio import AsyncClient
-from dynamo.sim.ring import SimulatedCluster
+from dynamo.sim.runs.application_ring import SimulatedCluster
 
 Connect = Callable[[str], AsyncClient]  # creates the client of the function with this name
 

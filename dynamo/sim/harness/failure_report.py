@@ -17,7 +17,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.sim.ring import SimulatedCluster
+from dynamo.sim.runs.application_ring import SimulatedCluster
 from dynamo.sim.runs.timeline import tell
 from dynamo.sim.runs.timeline_text import KNOWN, NAMES
 

@@ -32,7 +32,7 @@ from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_co
 from dynamo.client.protocol.op import Op
 from dynamo.sim.harness import failure_report, seeding
 from dynamo.sim.harness.scheduler import TurnScheduler
-from dynamo.sim.ring import LoggingCaller, SimulatedCluster
+from dynamo.sim.runs.application_ring import LoggingCaller, SimulatedCluster
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
