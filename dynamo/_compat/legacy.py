@@ -9,6 +9,7 @@ import os
 import shutil
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar, get_origin
 
@@ -29,6 +30,7 @@ TEMPORARY = b"300"
 CONNECT_MS_MAX = 3_000
 UNREAD_BYTES_MAX = 64 << 10
 MODIFY_PUTS_MAX = 2
+TAIL_FLAGS, TAIL_TTL_MS, TAIL_PAYLOAD = 2, 3, 4
 T = TypeVar("T")
 Note = dict[str, Any]
 B, N, S, L = bytes, int, str, list
@@ -125,3 +127,26 @@ def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = 
 
     result = assess(findings.CheckInput(found, Given({}, None, [])))
     return Verdict(result.level, result.sentence, [each.what for each in result.findings])
+
+
+def delegate(owner: type, component: str, names: str) -> None:
+    """Make each of the space-separated `names` on `owner` an alias of `self.<component>.<name>`."""
+    for name in names.split():
+
+        def assign(self: object, value: object, name: str = name) -> None:
+            setattr(getattr(self, component), name, value)
+
+        setattr(owner, name, property(attrgetter(f"{component}.{name}"), assign))
+
+
+class Requests:
+    """A namespace for the components of a coordinator."""
+
+    def __init__(self, **components: object) -> None:
+        vars(self).update(components)
+
+
+def answer_alone(requests: Any, client: Any, asked: messages.Get, skey: bytes) -> bool:
+    """Serve a direct read. `requests` is a node, or anything else with its `serving` component."""
+    served: bool = requests.serving.serve_direct_read(client, asked, skey)
+    return served

@@ -7,7 +7,6 @@ also be synced. A disk that has lost data since the put began is assumed to have
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -19,16 +18,14 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
 from dynamo.sim.checkers.disks import DotChecker, clock_of
 from dynamo.sim.checkers.oracle import OK, Write
+from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 
 class AckChecker:
     """Tracks in-flight puts and checks their acknowledgements."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
         self._dots: DotChecker | None = None  # the checker that knows each put's dots

@@ -20,8 +20,6 @@ attempt may have been applied.)
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo.client import errors
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import frames
@@ -30,10 +28,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
-
-if TYPE_CHECKING:
-    from dynamo.sim.clients.caller import Caller
-    from dynamo.sim.cluster.world import World
+from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
 
 VALID_ERRORS = (
     errors.Overloaded,
@@ -60,14 +55,14 @@ class AvailabilityChecker(Checker):
 
     numbers = ("I13",)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         config = world.config
         self._settle_ms = (
             config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + RECOVERY_MS
         )
 
-    def answered(self, client: Caller, op: Op) -> None:
+    def answered(self, client: EngineEndpoint, op: Op) -> None:
         world = self.world
         if op.kind not in (m.Put, m.Get, m.Range):
             return

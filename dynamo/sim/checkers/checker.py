@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from dynamo.client.protocol.op import Op
 from dynamo.core.node import Node
+from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
 from dynamo.sim.hardware.machine import Change, Host
-
-if TYPE_CHECKING:
-    from dynamo.sim.clients.caller import Caller
-    from dynamo.sim.cluster.world import World
 
 # What a commit changed: (space, key) -> the value before the step.
 Changes = dict[tuple[int, bytes], bytes | None]
@@ -37,7 +34,7 @@ class Checker:
     spaces: ClassVar[tuple[int, ...]] = ()  # `committed` is called for commits to these spaces
     judges_clones: ClassVar[bool] = False  # also call `committed` and `drafted` for clones
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         self.world = world
         self.oracle = world.oracle
 
@@ -56,7 +53,7 @@ class Checker:
     def stepped(self, host: Host, node: Node) -> None:
         """Called after a step's commit, before its outbox is sent."""
 
-    def answered(self, client: Caller, op: Op) -> None:
+    def answered(self, client: EngineEndpoint, op: Op) -> None:
         """Called when a client operation has finished."""
 
     def lost(self, host: Host) -> None:

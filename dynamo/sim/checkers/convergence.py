@@ -8,17 +8,14 @@ liveness are ignored.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from dynamo.core.cluster.items import LEAVING, LEFT
 from dynamo.core.values import dvv
+from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
-
-def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
+def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Return the invariant id and reason why these nodes are not at rest, or ("", "")."""
     for name in names:
         number, why = _unsettled_node(world, world.hosts[name], names)
@@ -39,7 +36,7 @@ def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
     return _remaining_tombstone(world, names) if world.buries and whole else ("", "")
 
 
-def _remaining_tombstone(world: World, names: Sequence[str]) -> tuple[str, str]:
+def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Report any remaining key that has only tombstones."""
     for name in names:
         node = world.hosts[name].node
@@ -59,7 +56,7 @@ def _remaining_tombstone(world: World, names: Sequence[str]) -> tuple[str, str]:
     return "", ""
 
 
-def _unfinished_change(world: World, names: Sequence[str]) -> tuple[str, str]:
+def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Report an unfinished ring change, or nodes that disagree on the cluster state.
 
     This is skipped for a part of the ring, which cannot finish a change alone.
@@ -96,7 +93,7 @@ def _unfinished_change(world: World, names: Sequence[str]) -> tuple[str, str]:
     return "", ""
 
 
-def _unsettled_node(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]:
+def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple[str, str]:
     node, name = host.node, host.name
     if node is None:
         return "I5", f"{name} is down"

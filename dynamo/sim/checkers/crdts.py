@@ -26,10 +26,10 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.checkers.world_view import WorldView
 
 if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
-    from dynamo.sim.cluster.world import World
 
 BUCKET = b"merged"
 PREFIX = ring.full_key(BUCKET, b"")
@@ -89,7 +89,7 @@ class CrdtChecker(Checker):
 
     numbers = ("I7", "I8")
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._changes: dict[bytes, list[CrdtUpdate]] = {}
 
@@ -192,6 +192,6 @@ class CrdtChecker(Checker):
                 self.oracle.accuse("I8", key, f"{element} was removed, but is present {where}")
 
 
-def crdt_checker(world: World) -> CrdtChecker:
+def crdt_checker(world: WorldView) -> CrdtChecker:
     """Return a world's CRDT checker."""
     return next(checker for checker in world.judges if isinstance(checker, CrdtChecker))

@@ -18,7 +18,6 @@ in `oracle`.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT
@@ -34,20 +33,10 @@ from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
+from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
 from dynamo.sim.hardware.machine import Host
 
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
-
 CLOCKS_MAX = 4_096
-
-
-class ViolationSnapshot(NamedTuple):
-    """When a violation was detected, and what each host then stored for its key."""
-
-    at_ms: int
-    rows: dict[str, bytes]
-    hints: dict[str, tuple[list[str], bytes]]
 
 
 _clocks: dict[bytes, dvv.Clock] = {}
@@ -75,14 +64,14 @@ def why_regressed(before: dvv.Clock, after: dvv.Clock) -> str:
     return ""
 
 
-def rows_of(world: World, storage_key: bytes) -> dict[str, bytes]:
+def rows_of(world: WorldView, storage_key: bytes) -> dict[str, bytes]:
     """Return each replica's stored row for a key, or b"" if it has none."""
     owners = world.table.writers(partition_of_storage_key(storage_key))
     records = {name: world.hosts[name].disk.peek(OBJECTS, storage_key) for name in owners}
     return {name: record[CHECKSUM_BYTES:] if record else b"" for name, record in records.items()}
 
 
-def hints_of(world: World, storage_key: bytes) -> dict[str, tuple[list[str], bytes]]:
+def hints_of(world: WorldView, storage_key: bytes) -> dict[str, tuple[list[str], bytes]]:
     """Return the targets and content of each host's hint for a key."""
     hints = {}
     for name, host in world.hosts.items():
@@ -93,7 +82,7 @@ def hints_of(world: World, storage_key: bytes) -> dict[str, tuple[list[str], byt
     return hints
 
 
-def snapshot_violation(world: World, key: bytes) -> None:
+def snapshot_violation(world: WorldView, key: bytes) -> None:
     """Snapshot a key's rows and hints at a violation, for the report."""
     if world.broke_ms < 0:
         world.broke_ms = world.now_ms
@@ -122,7 +111,7 @@ class DotChecker(Checker):
     spaces = (OBJECTS, HINTS)
     judges_clones = True
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._dots: dict[tuple[bytes, bytes], dict[int, bytes]] = {}  # (key, actor) -> n -> put id
         self._of: dict[bytes, dict[tuple[bytes, int], None]] = {}  # put id -> its dots
@@ -234,7 +223,7 @@ class RowChecker(Checker):
     numbers = ("I1", "I3")
     spaces = (OBJECTS,)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._grown: dict[tuple[bytes, bytes], None] = {}  # (before, after) pairs found valid
 
@@ -309,7 +298,7 @@ class RowChecker(Checker):
         )
 
 
-def holds(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
+def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
     """Return whether a disk covers a clock. A permanently lost disk is assumed to."""
     host = world.hosts[name]
     return host.forsaken or _has_all(host, storage_key, clock)
@@ -339,7 +328,7 @@ class HintChecker(Checker):
     numbers = ("I9",)
     spaces = (HINTS, OBJECTS)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._since_ms: dict[tuple[str, bytes], int] = {}  # when a hint row last grew
         # The row as of its hint's last write, for rows that have changed since.
@@ -460,7 +449,7 @@ class BootChecker(Checker):
 
     numbers = ("I11",)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._boots: dict[str, tuple[int, int]] = {}  # host -> its last boot counter, and when
 

@@ -6,15 +6,11 @@ needs a network without loss and deadlines of several round trips, so only the `
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo.core.cluster import links
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 
 class HandoffChecker(Checker):
@@ -22,7 +18,7 @@ class HandoffChecker(Checker):
 
     numbers = ("I9",)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         config = world.config
         measured_ms = (links.SAMPLES + 2) * max(config.probe_ms, links.PACE_MS)

@@ -15,28 +15,26 @@ receives the properties.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.history import OK, Seen, Write
+from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 BUCKET = b"last"
 PREFIX = ring.full_key(BUCKET, b"")
 LAST_WRITE_WINS = NO_PROPERTIES._replace(ver=1, conflicts=NEWEST)
 
 
-def establish(world: World) -> None:
+def establish(world: WorldView) -> None:
     """Make the bucket last-write-wins."""
     install(world, BUCKET, LAST_WRITE_WINS)
 
 
-def install(world: World, bucket: bytes, properties: Properties) -> None:
+def install(world: WorldView, bucket: bytes, properties: Properties) -> None:
     """Install a bucket's properties on all running nodes."""
     for host in world.hosts.values():
         if host.node is not None:
@@ -50,7 +48,7 @@ class LwwChecker(Checker):
 
     numbers = ("I1", "I4", "I5")
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._unheard_ms = -1  # when a node was last seen serving without the properties
 
@@ -127,6 +125,6 @@ class LwwChecker(Checker):
                 )
 
 
-def lww_checker(world: World) -> LwwChecker:
+def lww_checker(world: WorldView) -> LwwChecker:
     """Return a world's last-write-wins checker."""
     return next(checker for checker in world.judges if isinstance(checker, LwwChecker))

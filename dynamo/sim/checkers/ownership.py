@@ -11,18 +11,14 @@ the old owners. Merging the two would reinstate an empty replica.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
 from dynamo.sim.checkers.checker import Changes, Checker
+from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 _decode = msgspec.msgpack.Decoder(list).decode
 
@@ -38,7 +34,7 @@ class OwnershipChecker(Checker):
     numbers = ("I10", "I11")
     spaces = (RING,)
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         # Every version that each partition has switched to.
         self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners

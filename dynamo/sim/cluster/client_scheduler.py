@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from dynamo.core.base.messages import Message
+from dynamo.sim.cluster.clones import Clones
+from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.endpoint import Endpoint
 from dynamo.sim.hardware.machine import NEVER_MS
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 Transmit = Callable[[str, int, int, str, list[Message], bool], None]
 
@@ -18,12 +16,15 @@ Transmit = Callable[[str, int, int, str, list[Message], bool], None]
 class ClientScheduler:
     """Drives the clients of a world: sends their messages and runs their timers."""
 
-    def __init__(self, world: World, transmit: Transmit, notice_lost: bool) -> None:
+    def __init__(
+        self, world: WorldControl, clones: Clones, transmit: Transmit, notice_lost: bool
+    ) -> None:
         self.clients: dict[str, Endpoint] = {}
         # Nodes identify a client by a token, which is its encoded name.
         self.tokens: dict[str, bytes] = {}
         self.names: dict[bytes, str] = {}
         self._world = world
+        self._clones = clones
         self._transmit = transmit
         self._notice_lost = notice_lost
         self._wakes: dict[str, int] = {}
@@ -40,7 +41,7 @@ class ClientScheduler:
         while more:
             more = False
             for node, messages in client.take_outgoing():
-                receiver = self._world.clones.taker(name, node, messages)
+                receiver = self._clones.taker(name, node, messages)
                 host = self._world.at_home(receiver)
                 if self._notice_lost and host is not None and host.node is None:
                     client.unsent(now_ms, node, messages)

@@ -20,11 +20,11 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import split_drafts
 from dynamo.sim.checkers.disks import held_by
+from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
 from dynamo.sim.hardware.network import across
 
 if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
     from dynamo.sim.hardware.endpoint import Endpoint
     from dynamo.sim.hardware.network import Frame
 
@@ -34,7 +34,7 @@ SLACK_MS = 500
 class Clones:
     """The clones of a world, each with an alias: n3'1, n3'2, ..."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldControl) -> None:
         self._world = world
         self.hosts: dict[str, Host] = {}
         self.names: dict[str, str] = {}  # alias -> the node name that it claims

@@ -7,19 +7,16 @@ and is recorded in the trace.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from dynamo.core.base.spaces import EXPIRY
+from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Host, Snapshot
-
-if TYPE_CHECKING:
-    from dynamo.sim.cluster.world import World
 
 
 class DiskFaults:
     """Injects data loss into the disks of a world. `World` documents each fault."""
 
-    def __init__(self, world: World, new_disk: Callable[[Host], None]) -> None:
+    def __init__(self, world: WorldControl, new_disk: Callable[[Host], None]) -> None:
         self._world = world
         self._new_disk = new_disk
 

@@ -33,9 +33,10 @@ from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
 from dynamo.sim.checkers.convergence import unsettled
-from dynamo.sim.checkers.disks import CHECKERS, ViolationSnapshot, snapshot_violation
+from dynamo.sim.checkers.disks import CHECKERS, snapshot_violation
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.trace import Trace
+from dynamo.sim.checkers.world_view import ViolationSnapshot
 from dynamo.sim.cluster.client_scheduler import ClientScheduler
 from dynamo.sim.cluster.clones import Clones
 from dynamo.sim.cluster.disk_faults import DiskFaults
@@ -96,7 +97,7 @@ class World:
         self.hosts = {name: self._host(name) for name in names}
         self.clones = Clones(self)
         self._disk_faults = DiskFaults(self, self._new_disk)
-        self._client_scheduler = ClientScheduler(self, self._transmit, notice_lost)
+        self._client_scheduler = ClientScheduler(self, self.clones, self._transmit, notice_lost)
         self.clients = self._client_scheduler.clients
         self.uids: dict[bytes, str] = {}  # put id -> the write it belongs to
         self.payloads: dict[bytes, str] = {}  # the same, where a payload does not name its write

@@ -1,0 +1,80 @@
+"""The part of a world that checkers read. `World` constructs them, so they cannot import it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from dynamo.client.protocol.engine import Engine
+    from dynamo.core.base.config import Config
+    from dynamo.core.cluster.ring import OwnershipTable
+    from dynamo.core.values import dvv
+    from dynamo.sim.checkers.oracle import Oracle
+    from dynamo.sim.cluster.global_view import GlobalView
+    from dynamo.sim.hardware.endpoint import Endpoint
+    from dynamo.sim.hardware.machine import Host
+    from dynamo.sim.hardware.network import Network
+
+
+class ViolationSnapshot(NamedTuple):
+    """When a violation was detected, and what each host then stored for its key."""
+
+    at_ms: int
+    rows: dict[str, bytes]
+    hints: dict[str, tuple[list[str], bytes]]
+
+
+class EngineEndpoint(Protocol):
+    """A client that runs the production engine. See `clients.caller.Caller`."""
+
+    name: str
+    engine: Engine
+
+
+class ClonesView(Protocol):
+    """See `cluster.clones.Clones`."""
+
+    hosts: dict[str, Host]
+    fronts: dict[str, str]
+
+    def serve(self, name: str) -> bool: ...
+
+
+class PurgeLog(Protocol):
+    """See `acks.AckChecker`."""
+
+    def note_collected(self, storage_key: bytes, clock: dvv.Clock) -> None: ...
+
+
+class WorldView(Protocol):
+    """See `cluster.world.World`, which documents each member."""
+
+    now_ms: int
+    changed_ms: int
+    thawed_ms: int
+    broke_ms: int
+    broken: ViolationSnapshot | None
+    buries: bool
+    config: Config
+    network: Network
+    oracle: Oracle
+    census: GlobalView
+    table: OwnershipTable
+    hosts: dict[str, Host]
+    uids: dict[bytes, str]
+    marks: dict[str, int]
+
+    @property
+    def clients(self) -> Mapping[str, Endpoint]: ...
+    @property
+    def clones(self) -> ClonesView: ...
+    @property
+    def acks(self) -> PurgeLog: ...
+    @property
+    def judges(self) -> Sequence[object]: ...
+    @property
+    def running(self) -> list[str]: ...
+    @property
+    def trip_ms(self) -> int: ...
+    def mark(self, what: str, count: int = 1) -> None: ...
