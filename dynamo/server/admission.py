@@ -80,9 +80,8 @@ class Admission:
         self._queued_bytes = 0
         self._cost_us = 50.0  # per message
         self._capacity = _capacity(self._cost_us)
-        self._admitted_per_ms = (
-            per_s / 1_000 or 10.0
-        )  # requests admitted per ms while others are queued
+        # Requests admitted per ms while others are queued.
+        self._admitted_per_ms = per_s / 1_000 or 10.0
         self._peer_messages = 0.0  # moving average of peer messages per turn
         self._last_turn_ms = now_ms
         self.rejected: list[Request] = []

@@ -70,9 +70,8 @@ def test_racing_adds_and_increments() -> None:
 
 
 def test_a_touch_that_loses_every_race_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        conditional, "is_last_round", lambda *_: True
-    )  # no time for another attempt
+    # No time for another attempt.
+    monkeypatch.setattr(conditional, "is_last_round", lambda *_: True)
     with Ring(nodes=3) as ring:
         DynamoCache(ring.client(), {}).set("a", 1, None)
         assert all(ring.run(*[lambda kv: DynamoCache(kv, {}).touch("a", 10)] * 6))

@@ -152,9 +152,8 @@ def test_idle_and_non_reading_connections_do_not_block_others(lone: SingleNode) 
         for _ in range(5):
             assert lone.health()[0] == 200
             assert lone.get("/metrics")[0] == 200
-        assert (
-            time.monotonic() - began < web.REQUEST_TIMEOUT_S
-        )  # no request waited for them to time out
+        # No request waited for them to time out.
+        assert time.monotonic() - began < web.REQUEST_TIMEOUT_S
         for each in idle:  # they are closed eventually, or at once if evicted
             with suppress(ConnectionResetError):
                 assert each.recv(1) == b""
@@ -379,9 +378,8 @@ def test_outcomes_are_counted_by_request_kind() -> None:
         ("get", "ok"): 1,
     }
     assert timing.durations()["put"].total_ms == 10
-    timing.record_requests(
-        b"d", [put(3)], 11_000, 11_000
-    )  # the first one is now in the previous window
+    # The first one is now in the previous window.
+    timing.record_requests(b"d", [put(3)], 11_000, 11_000)
     timing.record_responses(
         b"d", [failed(2, m.TIMED_OUT), m.PutOk(3, b"", [], [], [], b"")], 11_001
     )

@@ -361,9 +361,8 @@ def test_only_copy_detects_a_row_on_a_single_disk() -> None:
 
 def test_paused_node_drops_requests_that_expired_meanwhile() -> None:
     cluster = Ring()
-    cluster.ask(
-        m.Get, GetParams(1, 0, 0), "n1"
-    )  # n1 needs an earlier frame to estimate a frame's age
+    # N1 needs an earlier frame to estimate a frame's age.
+    cluster.ask(m.Get, GetParams(1, 0, 0), "n1")
     cluster.run(20)
     cluster.world.pause("n1")
     op = cluster.put("n1", timeout_ms=100)

@@ -179,9 +179,8 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 # --- frameworks with request signals
 
 UNHOOKED = ["flask", "django.core.signals"]  # modules not imported yet
-REQUEST_LOOKUPS: list[
-    Callable[[], request | None]
-] = []  # each returns a framework's current request
+# Each returns a framework's current request.
+REQUEST_LOOKUPS: list[Callable[[], request | None]] = []
 _SCOPE = "_dynamo_request"
 _hooking = reset_on_fork(threading.RLock())
 

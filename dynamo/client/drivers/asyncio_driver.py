@@ -217,9 +217,8 @@ class AsyncioDriver:
         if self._loop is not loop:
             if os.getpid() != origin.ForkCounter.pid:  # a fork that bypassed Python's fork hooks
                 self._init_after_fork()
-            with (
-                origin.ForkCounter.arriving
-            ):  # loops in two threads may both find the old one closed
+            # Loops in two threads may both find the old one closed.
+            with origin.ForkCounter.arriving:
                 self._attach(loop)
         self._thread = get_ident()
         return loop

@@ -83,9 +83,8 @@ def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
     if not _contexts or _contexts[-1][0] != ForkCounter.forks:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
-        _contexts.append(
-            (ForkCounter.forks, context)
-        )  # keep the parent's, so it is never terminated
+        # Keep the parent's, so it is never terminated.
+        _contexts.append((ForkCounter.forks, context))
     return _contexts[-1][1]
 
 

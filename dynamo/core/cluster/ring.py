@@ -145,9 +145,8 @@ def partition_of(full: bytes, partitions: int) -> int:
 def storage_key(full: bytes, partitions: int) -> bytes:
     """Return the key under which a row is stored: partition, leaf, full key."""
     high, low = _halves(_digest(groups.prefix_of(full) if full and not full[0] else full))
-    return (
-        _position(high * partitions >> 16, low >> 4) + full
-    )  # the same partition as `partition_of`
+    # The same partition as `partition_of`.
+    return _position(high * partitions >> 16, low >> 4) + full
 
 
 def partition_range(partition: int) -> tuple[bytes, bytes]:

@@ -55,9 +55,8 @@ class Hints:
         self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.pending: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
-        self.partition_counts: dict[
-            str, dict[int, int]
-        ] = {}  # target -> partition -> number of hints
+        # Target -> partition -> number of hints.
+        self.partition_counts: dict[str, dict[int, int]] = {}
         # The (target, storage key) of hints in flight that have not been written since they were
         # sent. Comparing hints would not do, because `add_own` can write an identical one.
         self.unchanged: set[tuple[str, bytes]] = set()
@@ -228,9 +227,8 @@ class Hints:
                 if row is None or hint_target not in row.hint_targets:
                     self.stats["hints_lost"] += 1
                     self.request_repair(hint_target)
-                    if storage_key in self.pending.get(
-                        hint_target, ()
-                    ):  # `row` drops a hint that it finds corrupt
+                    # `row` drops a hint that it finds corrupt.
+                    if storage_key in self.pending.get(hint_target, ()):
                         self.drop(hint_target, storage_key)
 
     def write(self, storage_key: bytes, row: HintRow) -> None:

@@ -90,9 +90,8 @@ class _ReplicaProgress:
         self.why = ""
 
     def begin(self, partition: int) -> None:
-        self.at = ring.partition_range(partition)[
-            0
-        ]  # cursor; earlier pages are confirmed except for `todo`
+        # Cursor; earlier pages are confirmed except for `todo`.
+        self.at = ring.partition_range(partition)[0]
         # In flight: a page as (end, keys), and the first `objs` objects of `todo`.
         self.page: tuple[bytes, dict[bytes, None]] | None = None
         self.objs = 0

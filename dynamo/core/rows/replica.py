@@ -187,9 +187,8 @@ class Replica:
             rows += 1
         self.trees.drop(partition)
         self.ids.mark_incomplete(partition)
-        self.identity.begin_generation(
-            partition
-        )  # the recorded final counters are as old as the rows
+        # The recorded final counters are as old as the rows.
+        self.identity.begin_generation(partition)
         self.identity.resync(partition)
         return rows
 

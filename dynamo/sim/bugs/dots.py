@@ -229,9 +229,8 @@ def context_newer_than_its_values(patcher: Patcher) -> None:
 def nothing_superseded(patcher: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     patcher.set(dvv, "discard", lambda clock, context: clock)
-    patcher.set(
-        Replica, "_overwrite_actor", lambda self, partition, clock, context: b""
-    )  # it bypasses `discard`
+    # It bypasses `discard`.
+    patcher.set(Replica, "_overwrite_actor", lambda self, partition, clock, context: b"")
 
 
 @bug("wall clocks do not say which write had seen which", "I6", "I1", "I4", trigger=RACES)

@@ -112,9 +112,8 @@ class SimClient(Caller):
         self.until_ms = until_ms
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._kept: dict[bytes, list[KnownState]] = {}  # recent views of each key, newest last
-        self._last_known: dict[
-            bytes, KnownState
-        ] = {}  # each key's last response with at most one value
+        # Each key's last response with at most one value.
+        self._last_known: dict[bytes, KnownState] = {}
         # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context

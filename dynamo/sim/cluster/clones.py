@@ -113,9 +113,8 @@ class Clones:
             < config.suspicion_ms + 4 * config.replica_timeout_ms
         ):
             return
-        page = cast(
-            reports.AsidePage, node.quarantined_keys.page("")
-        )  # the empty cursor is always valid
+        # The empty cursor is always valid.
+        page = cast(reports.AsidePage, node.quarantined_keys.page(""))
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):

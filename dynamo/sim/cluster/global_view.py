@@ -62,9 +62,8 @@ class GlobalView:
             self.enlist(name)
         self.founders = tuple(self.members)
         self.table = ring.OwnershipTable(self.members, config.n, config.partitions)
-        self.first = [
-            ownership.current for ownership in self.table.ownerships
-        ]  # the initial owners
+        # The initial owners.
+        self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
 
     def enlist(self, name: str) -> None:

@@ -72,9 +72,8 @@ def of_key(ring: SimulatedCluster, key: bytes, last: int) -> str:
 def _node_messages(ring: SimulatedCluster, key: bytes) -> list[str]:
     """Return the latest messages about a key, and the state of its replicas."""
     _, *lines = tell(ring.world, key, MESSAGE_LINES).splitlines()
-    known = (
-        lines.index(KNOWN) if KNOWN in lines else len(lines)
-    )  # the calls above already show this
+    # The calls above already show this.
+    known = lines.index(KNOWN) if KNOWN in lines else len(lines)
     names = [line for line in lines[known:] if line.startswith(NAMES)]
     return [*lines[:known], *names]
 

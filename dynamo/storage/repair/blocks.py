@@ -249,9 +249,8 @@ def _fix_bit_flip(table: Path, block: ChecksumMismatch) -> bool:
         return False
     with table.open("r+b") as file:
         if block.off_by.bit_count() == 1 or (-block.off_by & 0xFFFF_FFFF).bit_count() == 1:
-            _adjust_checksum(
-                file, block.offset + block.size + 1, block.off_by
-            )  # it was in the checksum
+            # It was in the checksum.
+            _adjust_checksum(file, block.offset + block.size + 1, block.off_by)
             return True
         flipped = flipped_bit(block.stored, block.computed, block.size + 1)
         if flipped is None:

@@ -20,9 +20,8 @@ def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
     assert hand.values(c) == ["newer", "other"]
     hand.kill(a)
     hand.kill(c)
-    hand.stores[a].put(
-        OBJECTS, hand.storage_key(), old
-    )  # as if a power failure lost unsynced writes
+    # As if a power failure lost unsynced writes.
+    hand.stores[a].put(OBJECTS, hand.storage_key(), old)
     hand.stores[a].commit()
     hand.stores[c].delete(OBJECTS, hand.storage_key())
     hand.stores[c].commit()
