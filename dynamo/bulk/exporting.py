@@ -24,7 +24,7 @@ from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import BadLine, format_line, parse_line
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.scan import Position, ScannedKey, Walk
+from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
@@ -203,7 +203,7 @@ class ExportJob:
         write: Callable[[bytes], Any],
         progress: ProgressCallback,
         on_stall: Callable[[DynamoError], None],
-    ) -> Walk:
+    ) -> ScanWalk:
         """Write all remaining lines. The returned walk has the nodes that were skipped."""
         walk = self._raw.walk(self.scope.match, self._position, self._r)
 
@@ -227,7 +227,7 @@ def _match(connection: AdminConnection, bucket: str | None, prefix: str | bytes 
 
 def export_keys(
     raw: Raw,
-    walk: Walk,
+    walk: ScanWalk,
     write: Callable[[bytes], Any],
     totals: ExportTotals,
     advance: Advance,
@@ -260,7 +260,7 @@ def export_keys(
         advance(len(rows))
 
 
-def _fetch(raw: Raw, walk: Walk, on_stall: Callable[[DynamoError], None]) -> list[ScannedKey]:
+def _fetch(raw: Raw, walk: ScanWalk, on_stall: Callable[[DynamoError], None]) -> list[ScannedKey]:
     """Fetch the next keys, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False

@@ -1,7 +1,7 @@
 """Background load that records its writes so that they can be verified.
 
 Writer threads store numbered visits to cities, and reader threads read visits and cities.
-`WriteLog` tracks each key's last acknowledged and last attempted visit. A stored visit must lie
+`TrafficLog` tracks each key's last acknowledged and last attempted visit. A stored visit must lie
 between the two: a lower number is a lost write, and any other value was never written.
 
 Keys are reused, so the demo can run for hours. Each key has one writer thread. Writers share a
@@ -101,7 +101,7 @@ class Verification(NamedTuple):
         return self.keys - len(self.lost)
 
 
-class WriteLog:
+class TrafficLog:
     """The last acknowledged and last attempted visit of each key, or -1 if there is none."""
 
     def __init__(self) -> None:
@@ -124,7 +124,7 @@ class Traffic:
 
     def __init__(self, ring: Ring, cities: Mapping[str, City]) -> None:
         self.writes, self.reads = Meter(), Meter()
-        self.write_log = WriteLog()
+        self.write_log = TrafficLog()
         self.error = ""  # the latest failure, in words
         self._cities = cities
         self._names = list(cities)

@@ -17,8 +17,8 @@ from dynamo.client.calls.changes import describe_update
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.metrics import ClientMetrics
-from dynamo.client.protocol.op import CLIENT, PAUSE, Node, Op
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.op import CLIENT, PAUSE, NodeState, Op
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
@@ -138,8 +138,8 @@ class FakeTransport:
         self.calls: list[Call] = []
         self.decoders: dict[str, Callable[[SortKey, bytes], Any]] = {}
         self.rng = random.Random(f"{seed}/fake")
-        self._nodes = {address: Node(address) for address in ADDRESSES}
-        self._ring = Ring(_RING_IS, self._nodes)
+        self._nodes = {address: NodeState(address) for address in ADDRESSES}
+        self._ring = RoutingTable(_RING_IS, self._nodes)
 
     # --- transport interface---------------------------------------------------------------------
 
@@ -330,7 +330,7 @@ class FakeTransport:
     def _unreachable(self, op: Op) -> errors.DynamoError:
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)
         waited_ms = op.deadline_ms - op.started_ms
-        nodes = [Node(address) for address in ADDRESSES]
+        nodes = [NodeState(address) for address in ADDRESSES]
         for node in nodes:
             node.note = f"no connection for {waited_ms} ms"
         return outcomes.unreachable(op, self.clock.at_ms, nodes)

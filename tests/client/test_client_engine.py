@@ -20,9 +20,9 @@ from dynamo.client.calls.batch import BATCH_OPS, BATCH_OPS_MIN, GROWS_EVERY, str
 from dynamo.client.options import Options
 from dynamo.client.protocol.budget import RETRIES
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.params import GetParams, PutParams
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
@@ -310,7 +310,7 @@ def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
 
     under_way: list[Op] = []
     lengths = []
-    refusal = (Node(A1), failed(1, m.OVERLOADED))
+    refusal = (NodeState(A1), failed(1, m.OVERLOADED))
     run = stream(((i, flow()) for i in range(100_000)), lambda *_: None, Options())
     issued = next(run)
     for turn in range(2_000):
@@ -833,7 +833,7 @@ def test_replica_without_an_address_counts_but_is_never_contacted() -> None:
     assert asked <= {A1, A2, A3}, "A1 is the seed"
     nobody = ring_is(1, [("n1", "", 0)] * 1, n=1)
     with pytest.raises(m.Malformed, match="no node has an address"):
-        Ring(nobody, {})
+        RoutingTable(nobody, {})
 
 
 def test_timeout_error_lists_which_replicas_responded() -> None:

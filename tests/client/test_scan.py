@@ -10,7 +10,7 @@ from msgspec.structs import astuple, replace
 
 import dynamo
 import dynamo.sim
-from dynamo.client.calls.scan import Walk, _Listing, from_cursor, to_cursor
+from dynamo.client.calls.scan import ScanWalk, _Listing, from_cursor, to_cursor
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
@@ -332,7 +332,7 @@ class Walker:
     ):
         self.hand = hand
         self.asked: list[tuple[str, Op]] = []
-        self.walk = Walk(
+        self.walk = ScanWalk(
             match, after, level, Options(**options), until=lambda timeout: hand.now + 1_000,
             get=lambda full, count: Op(
                 m.Get, full, hand.now + 1_000, GetParams(count or level, 0, m.SLOPPY)

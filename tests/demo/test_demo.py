@@ -24,7 +24,7 @@ from dynamo.demo import records
 from dynamo.demo import scene as sc
 from dynamo.demo.live import DemoController
 from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
-from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, WriteLog
+from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, TrafficLog
 from dynamo.demo.view import View
 
 pytestmark = pytest.mark.thorough
@@ -80,7 +80,7 @@ def test_cities_with_the_same_name_and_country_get_distinct_keys():
 
 
 def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
-    book = WriteLog()
+    book = TrafficLog()
     book.tried[7], book.acked[7] = 7 + 2 * KEYS, 7 + KEYS
     assert [book.plausible(7, 7 + n * KEYS, book.acked[7]) for n in range(4)] == [
         False,  # older: an acknowledged write was lost

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
-from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, CrdtUpdate
+from dynamo.sim.checkers.crdts import BUCKET, PREFIX, CrdtChecker, RecordedUpdate
 from dynamo.sim.checkers.history import OK, Seen, Violation, Write
 from dynamo.sim.checkers.oracle import Oracle
 from tests.nemesis.history import (
@@ -155,7 +155,7 @@ class HistoryChecker:
             oracle.further(write, covers, met, again, UNREAD if step.unread else 0)
         if update:
             self._merging.note(
-                key, CrdtUpdate(write, call.amount, call.element, lambda: step.twice)
+                key, RecordedUpdate(write, call.amount, call.element, lambda: step.twice)
             )
 
     def _on_written(self, call: Call, step: Step) -> None:

@@ -36,7 +36,7 @@ from dynamo.sim import bugs
 from dynamo.sim.bugs.registry import Patcher
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.rare_states import RARE_STATES, missed
-from dynamo.sim.campaigns.worker_pool import WorkerPool
+from dynamo.sim.campaigns.worker_pool import SeedPool
 from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.checkers.history import Violation
 from dynamo.sim.checkers.oracle import Oracle
@@ -99,7 +99,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
     """Run all selected seeds in parallel processes and return their outcomes."""
     jobs = [Job(seed, "short", digest=False) for seed in reversed(seeds_of(request.config))]
-    with WorkerPool(JOBS) as pool:
+    with SeedPool(JOBS) as pool:
         finished = [each for each in pool.run(lambda: jobs.pop() if jobs else None) if each]
     return {outcome.seed: outcome for outcome in finished}
 

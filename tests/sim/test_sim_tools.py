@@ -26,7 +26,7 @@ from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.campaigns.line_coverage import LineCoverage, ranges
 from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
-from dynamo.sim.campaigns.worker_pool import WorkerPool
+from dynamo.sim.campaigns.worker_pool import SeedPool
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import regressions
 from dynamo.sim.runs.profiles import Draw, short
@@ -288,12 +288,12 @@ DIES = HANGS.replace("while", "if").replace("pass", "print('last words'); import
 RAISES = HANGS.replace("while", "if").replace("pass", "raise OSError('a broken simulator')")
 
 
-def a_pool(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> WorkerPool:
+def a_pool(prelude: str = "", jobs: int = 2, limit_s: float = 60.0) -> SeedPool:
     source = prelude + "\nfrom dynamo.sim.campaigns.worker_pool import serve\nserve()"
-    return WorkerPool(jobs, limit_s=limit_s, command=["-c", source])
+    return SeedPool(jobs, limit_s=limit_s, command=["-c", source])
 
 
-def outcomes(pool: WorkerPool, *jobs: Job) -> dict[int, Outcome]:
+def outcomes(pool: SeedPool, *jobs: Job) -> dict[int, Outcome]:
     left = list(jobs)
     finished = pool.run(lambda: left.pop(0) if left else None)
     return {outcome.seed: outcome for outcome in finished if outcome is not None}

@@ -105,9 +105,9 @@ class Load:
             await self._modify(kv, key, f"{number}.{count}")
             if self._records:
                 name, record = self._records[(number * 7919 + count * 104_729) % len(self._records)]
-                found = await self._timed(kv.get(name))
-                if found is not None and found[0] != record:
-                    self.wrong.append(f"{name} read as {found[0]!r:.60}")
+                values = await self._timed(kv.get(name))
+                if values is not None and values[0] != record:
+                    self.wrong.append(f"{name} read as {values[0]!r:.60}")
             await asyncio.sleep(self._pause_s)
 
     async def _modify(self, kv: dynamo.AsyncClient, key: str, mine: str) -> None:

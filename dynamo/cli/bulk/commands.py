@@ -19,7 +19,7 @@ from dynamo.client.formatting import escaped, join_words, key_json, natural_orde
 if TYPE_CHECKING:
     from dynamo.bulk.exporting import ExportJob, ExportTotals
     from dynamo.client.api.scan_iterators import Scan
-    from dynamo.client.calls.scan import Walk
+    from dynamo.client.calls.scan import ScanWalk
 
 STDIO = "-"
 R = click.option(
@@ -227,7 +227,7 @@ def export(
 
 def _run_export(
     shell: Shell, job: ExportJob, write: Callable[[bytes], Any], partial_command: str
-) -> Walk:
+) -> ScanWalk:
     """Run the export. `partial_command` is suggested if nodes are unavailable."""
     from dynamo.bulk.exporting import STALL_S
     from dynamo.client.errors import DynamoError, ScanUnavailable
@@ -250,7 +250,7 @@ def _run_export(
         raise
 
 
-def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: Walk) -> None:
+def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: ScanWalk) -> None:
     if shell.json:
         import json
 

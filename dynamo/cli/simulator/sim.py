@@ -211,13 +211,13 @@ def _campaign(
     start: int,
     total: int | None,
 ) -> None:
-    from dynamo.sim.campaigns.worker_pool import WorkerPool
+    from dynamo.sim.campaigns.worker_pool import SeedPool
 
     with (
         ProgressLine(
             shell, lambda: _progress_text(totals, total, progress_line.elapsed_s)
         ) as progress_line,
-        WorkerPool(jobs, limit_s=limit, hash_seed=start) as pool,
+        SeedPool(jobs, limit_s=limit, hash_seed=start) as pool,
     ):
         for outcome in pool.run(next_job):
             if outcome is not None:
@@ -308,7 +308,7 @@ def zoo(
     least one.
     """
     from dynamo.sim.campaigns.bug_search import BugSearch
-    from dynamo.sim.campaigns.worker_pool import WorkerPool
+    from dynamo.sim.campaigns.worker_pool import SeedPool
 
     search = BugSearch(names, seeds_max, profile)
     try:
@@ -316,7 +316,7 @@ def zoo(
             ProgressLine(
                 shell, lambda: search.progress_line(progress_line.elapsed_s)
             ) as progress_line,
-            WorkerPool(jobs or cores(), limit_s=limit) as pool,
+            SeedPool(jobs or cores(), limit_s=limit) as pool,
         ):
             for outcome in pool.run(search.next_job):
                 if outcome is not None:

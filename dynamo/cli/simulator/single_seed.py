@@ -243,10 +243,10 @@ def shrink(
     file was written, and 1 if there was nothing to shrink.
     """
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
-    from dynamo.sim.campaigns.worker_pool import WorkerPool
+    from dynamo.sim.campaigns.worker_pool import SeedPool
 
     job = job_for(what, profile, plant)
-    with WorkerPool(1, limit_s=limit) as pool:
+    with SeedPool(1, limit_s=limit) as pool:
         first = pool.one(_twice(job, True))
         if first.failure not in (BROKEN, DIFFERS):
             return _cannot_shrink(shell, job, first)

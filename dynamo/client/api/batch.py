@@ -26,7 +26,7 @@ from dynamo.client.options import Level, Seconds
 T = TypeVar("T")
 
 
-class Changes(Generic[T]):
+class BatchBase(Generic[T]):
     """The base of both batch classes. After the block, `results` has the outcome for each key."""
 
     __slots__ = ("_flows", "_view", "results")
@@ -76,7 +76,7 @@ class Changes(Generic[T]):
         return f"<{type(self).__name__} of {len(self._flows)} changes>"
 
 
-class Batch(Changes[T]):
+class Batch(BatchBase[T]):
     """A batch for the blocking client. Leaving the block raises BatchError if a change failed."""
 
     __slots__ = ()
@@ -95,7 +95,7 @@ class Batch(Changes[T]):
             self.results.check()
 
 
-class AsyncBatch(Changes[T]):
+class AsyncBatch(BatchBase[T]):
     """A batch for the asyncio client. Use `async with`; do not await `put` or `delete`."""
 
     __slots__ = ()

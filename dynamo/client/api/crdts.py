@@ -15,8 +15,8 @@ from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.changes import (
     Block,
     Change,
-    Changes,
     CounterChanges,
+    CrdtChanges,
     FlagChanges,
     MapChanges,
     RegisterChanges,
@@ -61,7 +61,7 @@ class _Requests:
         return f"<{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}>"
 
 
-class _Handle(Changes[R], Generic[V, R]):
+class _Handle(CrdtChanges[R], Generic[V, R]):
     """The base class of all CRDT handles."""
 
     __slots__ = ("_requests",)

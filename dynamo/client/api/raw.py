@@ -20,7 +20,7 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadOptions, WriteOptions
 from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of
 from dynamo.client.calls.results import Entry, Written
-from dynamo.client.calls.scan import Position, ScannedKey, Walk
+from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import Context
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
@@ -103,14 +103,14 @@ class Raw:
 
     def walk(
         self, match: bytes = b"", after: Position | None = None, r: Level | None = None
-    ) -> Walk:
+    ) -> ScanWalk:
         """Start a scan, across buckets, of the full keys that start with `match`.
 
         With r=1, the scan is partial: it skips replicas that are down.
         """
         return self._calls.scan_full_keys(match, after, r, partial=r in (1, "one"))
 
-    def fetch(self, walk: Walk) -> list[ScannedKey]:
+    def fetch(self, walk: ScanWalk) -> list[ScannedKey]:
         """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
         scanned = list(iter(walk.take, None))
         if not scanned:

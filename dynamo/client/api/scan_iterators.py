@@ -1,4 +1,4 @@
-"""The blocking and asyncio iterators that `scan` returns. Both wrap a `Walk`."""
+"""The blocking and asyncio iterators that `scan` returns. Both wrap a `ScanWalk`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from dynamo.client.calls.operations import scanned_entry
 from dynamo.client.calls.results import Entry
-from dynamo.client.calls.scan import Walk
+from dynamo.client.calls.scan import ScanWalk
 from dynamo.client.calls.view import View
 from dynamo.client.errors import WrongType
 from dynamo.client.protocol.binding import Binding
@@ -20,7 +20,7 @@ class _Scan(Generic[T]):
 
     __slots__ = ("_binding", "_bucket", "_over", "_walk")
 
-    def __init__(self, bucket: View[T], walk: Walk) -> None:
+    def __init__(self, bucket: View[T], walk: ScanWalk) -> None:
         self._bucket = bucket
         self._walk = walk
         self._binding = Binding("scan")

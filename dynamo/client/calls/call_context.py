@@ -15,7 +15,7 @@ from dynamo.client import merge as merges
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.ranges import RangeWalk, encoded
 from dynamo.client.calls.responses import Identical
-from dynamo.client.calls.scan import Position, Walk
+from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
 from dynamo.client.merge import Merge
@@ -244,7 +244,7 @@ class CallContext:
 
     def scan(
         self, prefix: Key, after: str | None = None, r: Level | None = None, partial: bool = False
-    ) -> Walk:
+    ) -> ScanWalk:
         """Start a scan of this bucket's keys that begin with `prefix`."""
         if after is not None and not isinstance(after, str):
             raise WrongType(f"after= must be a cursor string, not {type(after).__name__}")
@@ -255,13 +255,13 @@ class CallContext:
 
     def scan_full_keys(
         self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
-    ) -> Walk:
+    ) -> ScanWalk:
         """Start a scan of all full keys that begin with `match`, whatever their bucket."""
 
         def get(full: bytes, count: int | None) -> Op:
             return self.get_op(full, self.deadline_ms(), ReadOptions(r if count is None else count))
 
-        return Walk(
+        return ScanWalk(
             match,
             after,
             self.options.r if r is None else level("r", r),

@@ -38,7 +38,7 @@ PLAIN = Coder()
 CHANGES_PER_MS = 100
 
 
-class Changes(Generic[R]):
+class CrdtChanges(Generic[R]):
     """Operations on the value at `path` within a key. Each passes its changes to `put`."""
 
     __slots__ = ("_path", "_put")
@@ -48,7 +48,7 @@ class Changes(Generic[R]):
         self._put = put
 
 
-class CounterChanges(Changes[R]):
+class CounterChanges(CrdtChanges[R]):
     """An integer that clients can increment and decrement concurrently."""
 
     __slots__ = ()
@@ -66,7 +66,7 @@ class CounterChanges(Changes[R]):
         return self.increment(-by)
 
 
-class SetChanges(Changes[R]):
+class SetChanges(CrdtChanges[R]):
     """A set in which an add wins over a concurrent remove of the same element."""
 
     __slots__ = ()
@@ -80,7 +80,7 @@ class SetChanges(Changes[R]):
         return self._put([[self._path, cv.REMOVE, element] for element in elements])
 
 
-class RegisterChanges(Changes[R]):
+class RegisterChanges(CrdtChanges[R]):
     """A single value of any type. If writes are concurrent, the last write wins."""
 
     __slots__ = ()
@@ -90,7 +90,7 @@ class RegisterChanges(Changes[R]):
         return self._put([[self._path, cv.WRITE, PLAIN.encode("", value)]])
 
 
-class FlagChanges(Changes[R]):
+class FlagChanges(CrdtChanges[R]):
     """A boolean for which enabling wins over a concurrent disable."""
 
     __slots__ = ()

@@ -94,7 +94,7 @@ def _beyond(span: m.Span, key: bytes) -> m.Span:
 
 
 class RangeWalk:
-    """One range read. Like `scan.Walk`, it alternates between `fetch` and `take`."""
+    """One range read. Like `scan.ScanWalk`, it alternates between `fetch` and `take`."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import RingParams, ScanParams
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
@@ -104,7 +104,7 @@ class _CannotRelay(ConfigurationError):
     """The `via` node listed its own keys instead of those of the requested replica."""
 
 
-class Walk:
+class ScanWalk:
     """One scan: its position, and the keys that it has listed and read."""
 
     def __init__(
@@ -134,7 +134,7 @@ class Walk:
         self._partial = partial
         self._gone: set[str] = set()  # the unresponsive ones among `missing`
         self._few: dict[int, int] = {}  # partition -> its number of remaining replicas
-        self._ring: Ring | None = None
+        self._ring: RoutingTable | None = None
         self._tries = 0  # ring refreshes at this position
         self._partitions = 0  # initially from the cursor
         self._front: Position = (0, b"")  # listed so far
@@ -213,7 +213,7 @@ class Walk:
             yield [op]
         if op.response is None:
             raise op.error or AssertionError("an operation ends with a response or an error")
-        ring = Ring(op.response, {})
+        ring = RoutingTable(op.response, {})
         if self._level > ring.n:
             raise ConfigurationError(
                 f"the scan asks for r={self._level}, but the ring keeps {ring.n} replicas: "

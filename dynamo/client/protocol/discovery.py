@@ -23,9 +23,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.op import RING_TIMEOUT_MS, Node
+from dynamo.client.protocol.op import RING_TIMEOUT_MS, NodeState
 from dynamo.client.protocol.outbox import Outbox
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
@@ -56,9 +56,9 @@ class RingDiscovery:
 
     def __init__(self, seeds: Iterable[str], via: str, outbox: Outbox) -> None:
         # A node pinned by its address is the only seed, and no other node is contacted.
-        self.seeds = [Node(address) for address in ([via] if ":" in via else seeds)]
+        self.seeds = [NodeState(address) for address in ([via] if ":" in via else seeds)]
         self.nodes = {node.address: node for node in self.seeds}
-        self.ring: Ring | None = None
+        self.ring: RoutingTable | None = None
         self.due_ms = NEVER_MS  # when the next seed is asked
         self._via = via
         self._outbox = outbox
@@ -80,7 +80,7 @@ class RingDiscovery:
     def add_seeds(self, addresses: Iterable[str]) -> None:
         """Add the addresses that are not seeds yet, and try them next."""
         for address in addresses:
-            node = self.nodes.setdefault(address, Node(address))
+            node = self.nodes.setdefault(address, NodeState(address))
             if node not in self.seeds:
                 self._next = len(self.seeds)
                 self.seeds.append(node)
@@ -90,7 +90,7 @@ class RingDiscovery:
         if self.due_ms == NEVER_MS:
             self.ask(now_ms)
 
-    def ask(self, now_ms: int, node: Node | None = None) -> None:
+    def ask(self, now_ms: int, node: NodeState | None = None) -> None:
         """Ask this node for the ring, or the next seed in turn."""
         if node is None:
             node = self.seeds[self._next % len(self.seeds)]
@@ -101,7 +101,7 @@ class RingDiscovery:
         if self.ring is None:
             self.due_ms = now_ms + ASK_MS
 
-    def probe(self, now_ms: int, node: Node) -> None:
+    def probe(self, now_ms: int, node: NodeState) -> None:
         """Send a RING request to a node, replacing the previous one.
 
         The oldest one is kept until it times out, because a round trip can exceed the interval.
@@ -117,7 +117,7 @@ class RingDiscovery:
         if node.avoided:
             node.failed(now_ms)  # avoid it until it responds, and delay the next probe
 
-    def unanswered(self, now_ms: int, node: Node) -> None:
+    def unanswered(self, now_ms: int, node: NodeState) -> None:
         """Move on to the next seed after a RING request failed."""
         if self.ring is None:
             self.due_ms = min(self.due_ms, max(node.blocked_ms, now_ms + 1))
@@ -149,7 +149,7 @@ class RingDiscovery:
             if busy is not inturn:
                 self.probe(now_ms, busy)
 
-    def seeds_and_members(self) -> list[Node]:
+    def seeds_and_members(self) -> list[NodeState]:
         """The seeds and all members, including those that `via` excludes."""
         members = () if self.ring is None else self.ring.nodes
         known = [self.nodes.setdefault(node.address, node) for node in members]
@@ -162,18 +162,18 @@ class RingDiscovery:
         for node in self.nodes.values():
             node.reset()
 
-    def responsive_seed(self, since_ms: int) -> Node | None:
+    def responsive_seed(self, since_ms: int) -> NodeState | None:
         """A seed that has responded since then and listed nodes, none of which was reached."""
         if self.ring is None or self._via or any(node.reached for node in self.ring.nodes):
             return None
         return next((seed for seed in self.seeds if seed.responded_ms >= since_ms), None)
 
-    def non_members(self) -> list[Node]:
+    def non_members(self) -> list[NodeState]:
         """Known nodes that the ring does not name: those that left it, and seeds elsewhere."""
         inside = dict.fromkeys(self.addresses())
         return [node for address, node in self.nodes.items() if address not in inside]
 
-    def forget(self, node: Node) -> None:
+    def forget(self, node: NodeState) -> None:
         """Drop a non-member's pending requests, and the node itself unless it is a seed."""
         node.waiting.clear()
         node.outbox.clear()
@@ -193,7 +193,7 @@ class RingDiscovery:
         self.ring.version, self._heard = 0, None  # the next refresh fetches the whole ring
         return True
 
-    def learn(self, now_ms: int, node: Node, message: Message) -> bool:
+    def learn(self, now_ms: int, node: NodeState, message: Message) -> bool:
         """Process a response. Return True if the ring changed; raise Malformed if it is invalid."""
         if not isinstance(message, m.RingIs):
             self.unanswered(now_ms, node)
@@ -207,7 +207,7 @@ class RingDiscovery:
         if self._is_locked_out(node) or self._same(message):
             return False
         try:
-            self.ring = Ring(message, self.nodes, self.ring)
+            self.ring = RoutingTable(message, self.nodes, self.ring)
         except Malformed as error:
             node.note = f"invalid response: {error}"
             raise
@@ -215,7 +215,7 @@ class RingDiscovery:
         self.due_ms = NEVER_MS
         return True
 
-    def _is_locked_out(self, node: Node) -> bool:
+    def _is_locked_out(self, node: NodeState) -> bool:
         """Whether a healthy member reports that this node is locked out, which it cannot know."""
         ring = self.ring
         if ring is None or node.name not in ring.locked_out:

@@ -43,7 +43,7 @@ from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES,
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
 from dynamo.client.protocol.metrics import RESPONSE_BITS, ClientMetrics
-from dynamo.client.protocol.op import CLIENT, PAUSE, RESPONSES, Node, Op
+from dynamo.client.protocol.op import CLIENT, PAUSE, RESPONSES, NodeState, Op
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
@@ -51,7 +51,7 @@ from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.routing import RequestRouter
 from dynamo.client.protocol.waits import Waits
-from dynamo.client.protocol.wheel import NEVER_MS, Wheel
+from dynamo.client.protocol.wheel import NEVER_MS, TimerQueue
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
@@ -98,7 +98,7 @@ class Engine(RequestRouter):
         self._hedges = Budget(*HEDGES)
         self._direct = DirectReads(self)
         self._retries = Budget(*RETRIES)
-        self._wheel = Wheel()
+        self._wheel = TimerQueue()
         self._waits = Waits(self, self._discovery, self._wheel, self._ops, via)
         self._stalled_until_ms = 0
         self._submitted_ms = -1  # the ring's age is checked once per millisecond
@@ -285,7 +285,7 @@ class Engine(RequestRouter):
                 self._others.own_ring_responded(now_ms, node)
             self._responses(now_ms, node, messages, tag)
 
-    def _responses(self, now_ms: int, node: Node, messages: list[Any], tag: bytes) -> None:
+    def _responses(self, now_ms: int, node: NodeState, messages: list[Any], tag: bytes) -> None:
         node.on_response(now_ms)
         for message in messages:
             item = node.waiting.pop(message.req, None)
@@ -320,7 +320,7 @@ class Engine(RequestRouter):
                 op.uncertain = op.uncertain or op.kind is m.Put
                 self._retry(now_ms, op, 0)
 
-    def _refused(self, now_ms: int, op: Op, node: Node, failed: m.Failed) -> None:
+    def _refused(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> None:
         op.note(now_ms, node.name, f"refuses: {failed.text}")
         if outcomes.lacks_groups(op, failed) and self._has_alternative(op, node):
             op.tries += 1  # the node may be locked out, which only the others know
@@ -351,7 +351,7 @@ class Engine(RequestRouter):
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
         self._retry(now_ms, op, failed.retry_after_ms)
 
-    def _has_alternative(self, op: Op, node: Node) -> bool:
+    def _has_alternative(self, op: Op, node: NodeState) -> bool:
         """Whether a replica may be left that the operation can use instead of this node."""
         ring = self.ring
         is_free = not (op.pin or self._via) and op.asked.count(node) == 1
@@ -376,7 +376,9 @@ class Engine(RequestRouter):
 
     # --- other rings --------------------------------------------------------------------------
 
-    def _from_other_ring(self, now_ms: int, node: Node, ring: RingId, responses: list[Any]) -> None:
+    def _from_other_ring(
+        self, now_ms: int, node: NodeState, ring: RingId, responses: list[Any]
+    ) -> None:
         """Avoid a node of another ring, and switch rings or fail if the client's own is gone."""
         others = self._others
         others.report(now_ms, node, ring)
@@ -646,7 +648,7 @@ class Engine(RequestRouter):
                 due_ms = slow_ms
         self._wheel.add(op, due_ms)
 
-    def add_attempt(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
+    def add_attempt(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
         op.pinned_address = node.address
         op.asked_ms = now_ms
         op.open.append(self._outbox.add(op, node, flags))
@@ -680,7 +682,7 @@ class Engine(RequestRouter):
             op.spread = not self._written.has(op.key, now_ms)
         return True
 
-    def _pick(self, now_ms: int, op: Op) -> Node:
+    def _pick(self, now_ms: int, op: Op) -> NodeState:
         ring = self.ring
         assert ring is not None, "operations wait until the ring is known"
         if op.pin or self._via:
@@ -696,14 +698,14 @@ class Engine(RequestRouter):
                 self._discovery.probe(now_ms, node)
         return ring.last_resort(op.partition, op.asked)
 
-    def _wait_for_node(self, now_ms: int, op: Op, node: Node) -> None:
+    def _wait_for_node(self, now_ms: int, op: Op, node: NodeState) -> None:
         op.stop_waiting()  # otherwise the first node could send it after it has finished
         op.blocked_on = node
         node.blocked_ops[op] = None
         self._discovery.refresh(now_ms, REFRESH_MS)
         self._wheel.add(op, max(node.blocked_ms, now_ms + 1))
 
-    def _learn(self, now_ms: int, node: Node, message: Message, tag: bytes) -> None:
+    def _learn(self, now_ms: int, node: NodeState, message: Message, tag: bytes) -> None:
         """Process a RING response. The first one releases the parked operations."""
         # Compacted here, because such a response comes about once a second.
         self._latencies = self.metrics.compact()

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from typing import Any
 
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS
@@ -147,7 +147,7 @@ def _quantile(latencies: Counter[int], rank: int) -> int:
     return 0
 
 
-def _health(node: Node) -> dict[str, Any]:
+def _health(node: NodeState) -> dict[str, Any]:
     return {
         "in_flight": len(node.waiting),
         "latency": node.latency_ms / 1000,

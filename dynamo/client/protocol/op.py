@@ -1,4 +1,4 @@
-"""The records of one logical request (`Op`), its attempts (`Attempt`) and their nodes (`Node`).
+"""The records of one logical request (`Op`), its attempts (`Attempt`) and their nodes (`NodeState`).
 
 A put may have been applied once an attempt has been sent, unless a response rules that out:
 
@@ -150,10 +150,10 @@ class Op:
         self.response: Any = None  # a type in `RESPONSES`, or None
         self.error: DynamoError | None = None
         self.coordinator = ""
-        self.failure: tuple[Node, m.Failed] | None = None  # the failure to report
-        self.asked: list[Node] = []
+        self.failure: tuple[NodeState, m.Failed] | None = None  # the failure to report
+        self.asked: list[NodeState] = []
         self.open: list[Attempt] = []
-        self.blocked_on: Node | None = None
+        self.blocked_on: NodeState | None = None
         # For a direct read: the replicas' responses, and the one that has the values.
         self.parts: list[m.GetOk] = []
         self.full_response: m.GetOk | None = None
@@ -238,7 +238,7 @@ class Attempt:
 
     __slots__ = ("flags", "node", "op", "req", "sent", "sent_ms")
 
-    def __init__(self, req: int, op: Op | None, node: Node, flags: int = 0) -> None:
+    def __init__(self, req: int, op: Op | None, node: NodeState, flags: int = 0) -> None:
         self.req = req
         self.op = op
         self.node = node
@@ -284,7 +284,7 @@ class Attempt:
         return op.kind(self.req, left_ms, *astuple(op.params))
 
 
-class Node:
+class NodeState:
     """One node address, with its pending requests and its health."""
 
     __slots__ = (

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol import outcomes
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.wheel import NEVER_MS
 
@@ -40,14 +40,14 @@ class OtherRings:
         self._last_ms = -NEVER_MS
         self._rounds = 0
 
-    def report(self, now_ms: int, node: Node, ring: RingId) -> None:
+    def report(self, now_ms: int, node: NodeState, ring: RingId) -> None:
         """Record a response from a node of another ring."""
         self.reports = self._recent(now_ms)
         if not self.reports:
             self._rounds = 0  # a member may have returned while the client was idle
         self.reports[node.address] = ring, now_ms
 
-    def own_ring_responded(self, now_ms: int, node: Node) -> None:
+    def own_ring_responded(self, now_ms: int, node: NodeState) -> None:
         """Record a response from the client's ring. Needed only while there are `reports`."""
         self.reports.pop(node.address, None)
         self.reports = self._recent(now_ms)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dynamo.client.protocol.op import Attempt, Node, Op
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.op import Attempt, NodeState, Op
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base.messages import Message
 
@@ -17,14 +17,14 @@ class Outbox:
     __slots__ = ("_dirty", "_req", "sent")
 
     def __init__(self) -> None:
-        self._dirty: dict[Node, None] = {}
+        self._dirty: dict[NodeState, None] = {}
         self._req = 0
         self.sent = 0
 
     def __bool__(self) -> bool:
         return bool(self._dirty)
 
-    def add(self, op: Op | None, node: Node, flags: int = 0) -> Attempt:
+    def add(self, op: Op | None, node: NodeState, flags: int = 0) -> Attempt:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
         self._req += 1
         item = Attempt(self._req, op, node, flags)
@@ -33,7 +33,7 @@ class Outbox:
         self._dirty[node] = None
         return item
 
-    def take(self, now_ms: int, ring: Ring | None) -> list[tuple[str, list[Message]]]:
+    def take(self, now_ms: int, ring: RoutingTable | None) -> list[tuple[str, list[Message]]]:
         """Return all attempts as (address, messages of one frame), and mark them as sent."""
         frames: list[tuple[str, list[Message]]] = []
         dirty, self._dirty = self._dirty, {}

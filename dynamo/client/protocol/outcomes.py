@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dynamo.client import errors
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.ring_identity import RingId
-from dynamo.client.protocol.routing import Ring
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
@@ -61,7 +61,7 @@ def _shortened(full: bytes, length: int) -> SortKey:
     return key[:length] if isinstance(key, str | bytes) else key
 
 
-def required(op: Op, ring: Ring | None) -> int:
+def required(op: Op, ring: RoutingTable | None) -> int:
     """How many responses the operation needs, as far as the client knows."""
     level = op.levels[0] if op.levels else 0
     if level > 0 or ring is None:
@@ -132,7 +132,7 @@ def lacks_groups(op: Op, failed: m.Failed) -> bool:
     return groups.is_grouped(op.key) and failed.text.startswith(_NO_GROUPS)
 
 
-def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoError:
+def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.DynamoError:
     """The error for a FAILED response."""
     code, text = failed.code, failed.text
     if code == m.INVALID:
@@ -161,7 +161,7 @@ def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoE
     return kind(f"{_subject(op)} was refused by {node.name}: {text}; nothing was done", **facts)
 
 
-def _timeout(op: Op, now_ms: int, node: Node, failed: m.Failed) -> errors.QuorumTimeout:
+def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.QuorumTimeout:
     needed, received = failed.required, failed.received
     parts = [f"{name} ok" for name in failed.acked]
     parts += [f"{name} no response" for name in failed.silent]
@@ -177,7 +177,11 @@ def _timeout(op: Op, now_ms: int, node: Node, failed: m.Failed) -> errors.Quorum
 
 
 def expired(
-    op: Op, now_ms: int, ring: Ring | None, nodes: Iterable[Node], seed: Node | None = None
+    op: Op,
+    now_ms: int,
+    ring: RoutingTable | None,
+    nodes: Iterable[NodeState],
+    seed: NodeState | None = None,
 ) -> errors.DynamoError:
     """The error for an operation that ran out of time or attempts. `seed`: see `unreachable`."""
     stalled = op.stalled_ms >= max(STALLED_MS_MIN, (op.deadline_ms - op.started_ms) // 2)
@@ -201,7 +205,7 @@ def expired(
 
 
 def unreachable(
-    op: Op, now_ms: int, nodes: Iterable[Node], seed: Node | None = None
+    op: Op, now_ms: int, nodes: Iterable[NodeState], seed: NodeState | None = None
 ) -> errors.DynamoError:
     """The error when no node could be reached. `seed` is a seed that listed these nodes."""
     nodes = list(nodes)
@@ -272,7 +276,7 @@ def switched(op: Op, now_ms: int, ring: RingId) -> errors.WrongRing:
     return error
 
 
-def is_more_informative(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
+def is_more_informative(failed: m.Failed, known: tuple[NodeState, m.Failed] | None) -> bool:
     """Whether a failure is more informative than the one recorded so far.
 
     Among timeouts, the one with the most responses wins. A node that is not ready or not a member
@@ -327,7 +331,7 @@ def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overl
     )
 
 
-def impossible(op: Op, ring: Ring, now_ms: int) -> errors.DynamoError | None:
+def impossible(op: Op, ring: RoutingTable, now_ms: int) -> errors.DynamoError | None:
     """Why the ring can never serve this operation, or None."""
     for level in op.levels:
         if level > ring.n:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.client.errors import ConfigurationError, DynamoError
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
@@ -19,7 +19,7 @@ from dynamo.core.quorum.levels import quorum
 _MEMBERS_MAX = 4_096
 
 
-class Ring:
+class RoutingTable:
     """The partition assignments from one RING_IS. Immutable, except for node health."""
 
     __slots__ = (
@@ -40,7 +40,7 @@ class Ring:
     )
 
     def __init__(
-        self, message: m.RingIs, nodes: dict[str, Node], before: Ring | None = None
+        self, message: m.RingIs, nodes: dict[str, NodeState], before: RoutingTable | None = None
     ) -> None:
         """Raises Malformed for an invalid ring. Existing entries of `nodes` keep their state.
 
@@ -68,7 +68,7 @@ class Ring:
         self.by_name = {node.name: node for node in self.nodes}
         # The members that are too old for the ring's groups (see `server/locked_out`).
         self.locked_out = [name for name, host, port, *_ in members if host and not port]
-        self.owners: list[tuple[Node, ...]]
+        self.owners: list[tuple[NodeState, ...]]
         if not message.owners and before is not None and before.version == version:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
         else:
@@ -82,7 +82,7 @@ class Ring:
     def __repr__(self) -> str:
         return f"<Ring {self.cluster!r} version {self.version}, {len(self.nodes)} nodes>"
 
-    def last_resort(self, partition: int, asked: list[Node]) -> Node:
+    def last_resort(self, partition: int, asked: list[NodeState]) -> NodeState:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
         for node in self.nodes:
             if not node.avoided and node not in asked:
@@ -90,7 +90,7 @@ class Ring:
         candidates = [node for node in (*self.owners[partition], *self.nodes) if node.address]
         return min(candidates, key=lambda node: (node.avoided, asked.count(node), node.blocked_ms))
 
-    def pinned(self, name: str, nodes: dict[str, Node]) -> Node:
+    def pinned(self, name: str, nodes: dict[str, NodeState]) -> NodeState:
         """The one node that may be asked, by its name or its address."""
         if name in self.locked_out:
             raise ConfigurationError(
@@ -98,7 +98,7 @@ class Ring:
             )
         node = self.by_name.get(name) or nodes.get(name)
         if node is None and ":" in name:
-            node = nodes[name] = Node(name)
+            node = nodes[name] = NodeState(name)
         if node is None:
             raise ConfigurationError(
                 f"via={name!r} is not a node of the ring, which has {', '.join(self.by_name)}"
@@ -110,7 +110,7 @@ class RequestRouter:
     """The part of the engine that its helpers use: the ring, the load, and sending operations."""
 
     def __init__(self) -> None:
-        self.ring: Ring | None = None
+        self.ring: RoutingTable | None = None
         self.in_flight = 0
         self.queued_bytes = 0
 
@@ -118,7 +118,7 @@ class RequestRouter:
         """Send the operation to the best node, or hold it until that node is reachable."""
         raise AssertionError("implemented by the engine")
 
-    def add_attempt(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
+    def add_attempt(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
         raise AssertionError("implemented by the engine")
 
@@ -129,7 +129,7 @@ class RequestRouter:
         raise AssertionError("implemented by the engine")
 
 
-def _spread(owners: list[tuple[Node, ...]]) -> list[tuple[Node, ...]]:
+def _spread(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:
     """Rotate the lists if one node is the primary of every partition, to balance the reads."""
     primary = owners[0][0]
     for nodes in owners:
@@ -141,7 +141,7 @@ def _spread(owners: list[tuple[Node, ...]]) -> list[tuple[Node, ...]]:
     ]
 
 
-def _node(member: Any, nodes: dict[str, Node]) -> Node:
+def _node(member: Any, nodes: dict[str, NodeState]) -> NodeState:
     if not isinstance(member, list | tuple) or len(member) < 3:
         raise Malformed("a member must be [name, host, port]")
     name, host, port = member[:3]
@@ -152,22 +152,24 @@ def _node(member: Any, nodes: dict[str, Node]) -> Node:
     address = f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
     node = nodes.get(address)
     if node is None:
-        node = nodes[address] = Node(address, name)
+        node = nodes[address] = NodeState(address, name)
     node.name = name
     return node
 
 
-def _without_address(name: str) -> Node:
+def _without_address(name: str) -> NodeState:
     """A replica with no known address. It counts as a replica but is never contacted."""
-    node = Node("", name)
+    node = NodeState("", name)
     node.avoided = True
     node.probe_ms = node.blocked_ms = NEVER_MS
     return node
 
 
-def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[tuple[Node, ...]]:
+def _renamed(
+    owners: list[tuple[NodeState, ...]], by_name: dict[str, NodeState]
+) -> list[tuple[NodeState, ...]]:
     """Return the same replica lists with the nodes' current addresses."""
-    shared: dict[tuple[Node, ...], tuple[Node, ...]] = {}
+    shared: dict[tuple[NodeState, ...], tuple[NodeState, ...]] = {}
     try:
         for partition in owners:
             if partition not in shared:
@@ -177,10 +179,12 @@ def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[t
     return [shared[partition] for partition in owners]
 
 
-def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tuple[Node, ...]]:
+def _unpack(
+    owners: bytes, partitions: int, nodes: tuple[NodeState, ...]
+) -> list[tuple[NodeState, ...]]:
     replicas = []
     at = 0
-    shared: dict[bytes, tuple[Node, ...]] = {}  # many partitions have the same replicas
+    shared: dict[bytes, tuple[NodeState, ...]] = {}  # many partitions have the same replicas
     try:
         for _ in range(partitions):
             end = at + 1 + 2 * owners[at]

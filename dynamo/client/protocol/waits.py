@@ -11,10 +11,10 @@ from collections import deque
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.params import WaitParams
 from dynamo.client.protocol.routing import RequestRouter
-from dynamo.client.protocol.wheel import NEVER_MS, Wheel
+from dynamo.client.protocol.wheel import NEVER_MS, TimerQueue
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
 
@@ -90,7 +90,7 @@ class Waits:
         self,
         engine: RequestRouter,
         discovery: RingDiscovery,
-        wheel: Wheel,
+        wheel: TimerQueue,
         ops: dict[Op, None],
         via: str,
     ) -> None:
@@ -153,7 +153,7 @@ class Waits:
         if self._permits:
             self._wheel.add(self._grant_timer, now_ms + GRANT_MS)
 
-    def _replica(self, op: Wait) -> Node | None:
+    def _replica(self, op: Wait) -> NodeState | None:
         ring = self._engine.ring
         if ring is None:
             return None

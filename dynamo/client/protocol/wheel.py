@@ -15,7 +15,7 @@ from dynamo.client.protocol.op import Op
 NEVER_MS = 1 << 60
 
 
-class Wheel:
+class TimerQueue:
     """Operations by the millisecond in which they are due."""
 
     __slots__ = ("_buckets", "_heap")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Node, Op
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
@@ -25,7 +25,7 @@ def update_repeated_elsewhere(patcher: Patcher) -> None:
     """A client retries a possibly applied CRDT update on another node."""
     real = Engine._pick
 
-    def pick(self: Engine, now_ms: int, op: Op) -> Node:
+    def pick(self: Engine, now_ms: int, op: Op) -> NodeState:
         once, op.at_most_once = op.at_most_once, False
         try:
             return real(self, now_ms, op)

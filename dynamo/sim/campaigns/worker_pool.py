@@ -83,7 +83,7 @@ def perform(job: Job) -> Outcome:
 WorkerOutput = tuple["Worker", "subprocess.Popen[bytes]", bytes]
 
 
-class Worker:
+class SeedWorker:
     """The parent's handle on one worker process."""
 
     def __init__(
@@ -173,7 +173,7 @@ class Worker:
         return f"{how}\n{last}".rstrip()
 
 
-class WorkerPool:
+class SeedPool:
     """Runs at most `jobs` processes concurrently. Close it, or use it in a `with` block."""
 
     def __init__(
@@ -189,11 +189,11 @@ class WorkerPool:
         self._results: queue.Queue[WorkerOutput] = queue.Queue()
         # Running a seed twice needs two processes, even on one core.
         self.workers = [
-            Worker(1 + (hash_seed + i) % HASH_SEEDS, self._results, command)
+            SeedWorker(1 + (hash_seed + i) % HASH_SEEDS, self._results, command)
             for i in range(max(2, jobs))
         ]
-        self._reruns: list[tuple[Job, Outcome, Worker]] = []  # to repeat in another worker
-        self._first: dict[Worker, tuple[Outcome, Worker]] = {}  # first result of each rerun
+        self._reruns: list[tuple[Job, Outcome, SeedWorker]] = []  # to repeat in another worker
+        self._first: dict[SeedWorker, tuple[Outcome, SeedWorker]] = {}  # first result of each rerun
 
     def __enter__(self) -> Self:
         return self
@@ -260,7 +260,7 @@ class WorkerPool:
                 return
             worker.assign(new, self.limit_s)
 
-    def _ended(self, worker: Worker, line: bytes) -> Outcome | None:
+    def _ended(self, worker: SeedWorker, line: bytes) -> Outcome | None:
         """Handle a worker's result or crash (no line). None means the seed is rerun elsewhere."""
         job, worker.job = worker.job, None
         if job is None:  # it crashed while idle; a new one starts when needed
@@ -280,7 +280,7 @@ class WorkerPool:
             return None
         return outcome
 
-    def _hung(self, worker: Worker) -> Outcome:
+    def _hung(self, worker: SeedWorker) -> Outcome:
         job, worker.job = worker.job, None
         assert job is not None
         self._first.pop(worker, None)

@@ -39,7 +39,7 @@ MAPS = ring.full_key(BUCKET, b"maps")  # all others are counters
 ELEMENTS, INNER, TOTAL = "elements", "inner", "total"
 
 
-class CrdtUpdate(NamedTuple):
+class RecordedUpdate(NamedTuple):
     """One update of a key: a counter amount, or an element that is added (1) or removed (-1).
 
     A map update has both an element and an amount.
@@ -91,9 +91,9 @@ class CrdtChecker(Checker):
 
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
-        self._changes: dict[bytes, list[CrdtUpdate]] = {}
+        self._changes: dict[bytes, list[RecordedUpdate]] = {}
 
-    def note(self, key: bytes, change: CrdtUpdate) -> None:
+    def note(self, key: bytes, change: RecordedUpdate) -> None:
         """Record an update that is about to be sent."""
         self._changes.setdefault(key, []).append(change)
 
@@ -139,7 +139,7 @@ class CrdtChecker(Checker):
         self,
         key: bytes,
         value: int,
-        updates: list[CrdtUpdate],
+        updates: list[RecordedUpdate],
         sure: Callable[[Write], bool],
         where: str,
     ) -> None:
@@ -162,7 +162,7 @@ class CrdtChecker(Checker):
         self,
         key: bytes,
         value: Any,
-        updates: list[CrdtUpdate],
+        updates: list[RecordedUpdate],
         sure: Callable[[Write], bool],
         where: str,
     ) -> None:

@@ -18,7 +18,7 @@ from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteOptions
 from dynamo.client.calls.results import etag_of
-from dynamo.client.calls.scan import Position, Walk
+from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError, PreconditionFailed
@@ -45,12 +45,12 @@ class ConditionalCalls(StrictReadCalls):
 
     def scan_full_keys(
         self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
-    ) -> Walk:
+    ) -> ScanWalk:
         def get(full: bytes, count: int | None) -> Op:
             return self.get_op(full, self.deadline_ms())
 
         options = Options(tries=self.options.tries, via=self.options.via)
-        return Walk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
+        return ScanWalk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
 
 
 class Call(SimulatedBucket):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from dynamo.client.calls.ranges import RangeWalk
-from dynamo.client.calls.scan import Walk
+from dynamo.client.calls.scan import ScanWalk
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
@@ -40,7 +40,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     began_ms = world.now_ms
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
-    walk = Walk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
+    walk = ScanWalk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
     scanned: list[bytes] = []
     try:
         while not walk.complete:
@@ -63,7 +63,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 
 
-def fetch(walk: Walk | RangeWalk) -> Generator[list[Op], None, None]:
+def fetch(walk: ScanWalk | RangeWalk) -> Generator[list[Op], None, None]:
     """Run one fetch, submitting all its operations before returning any results to it."""
     flow = walk.fetch()
     ops = next(flow, None)

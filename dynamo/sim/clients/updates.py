@@ -22,7 +22,7 @@ from dynamo.sim.checkers.crdts import (
     ELEMENTS,
     INNER,
     TOTAL,
-    CrdtUpdate,
+    RecordedUpdate,
     crdt_checker,
     may_apply_twice,
     merged_of,
@@ -97,7 +97,7 @@ def _update(
     def copied() -> bool:
         return write.attempts > 1 and bool(client.world.clones.names)
 
-    crdt_checker(client.world).note(key, CrdtUpdate(write, amount, element, twice, copied))
+    crdt_checker(client.world).note(key, RecordedUpdate(write, amount, element, twice, copied))
     yield [op]
     put = client.on_written(op, write, is_strict)
     if put.status == INFO:
