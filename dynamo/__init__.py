@@ -223,12 +223,17 @@ class _MovedModuleFinder:
 
 
 def _moved_name(module: str, name: str) -> Any:
-    """The `__getattr__` of every module: look up a top-level name of an earlier release."""
+    """A module's `__getattr__`, which looks up a top-level name of an earlier release."""
     if name.startswith("__"):  # the import system and `inspect` probe for these
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     from dynamo._compat import moved
 
     return moved.find_name(module, name)
+
+
+# A `__getattr__` stops CPython from caching lookups in a module, and each request makes about forty
+# in this one. It therefore gets one only when it is imported by an old path.
+_MESSAGES = "dynamo.core.base.messages"
 
 
 class _Package(ModuleType):
@@ -242,12 +247,12 @@ class _Package(ModuleType):
         super().__setattr__(name, value)
         if type(value) is not ModuleType or value.__name__ != f"{self.__name__}.{name}":
             return
-        if "__path__" not in vars(value):
+        if "__path__" in vars(value):
+            value.__class__ = _Package
+            for child, module in list(vars(value).items()):  # those that its `__init__` imported
+                setattr(value, child, module)
+        elif value.__name__ != _MESSAGES:
             vars(value).setdefault("__getattr__", partial(_moved_name, value.__name__))
-            return
-        value.__class__ = _Package
-        for child, module in list(vars(value).items()):  # those that its `__init__` imported
-            setattr(value, child, module)
 
     def __reduce__(self) -> Any:
         """Pickle by name, as cloudpickle and dill do for ordinary modules."""

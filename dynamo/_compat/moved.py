@@ -49,7 +49,8 @@ class _ModuleLoader:
         """Use the default module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(self._path)
+        current = sys.modules[module.__name__] = import_module(self._path)
+        vars(current).setdefault("__getattr__", partial(find_name, self._path))
 
     def get_code(self, name: str) -> CodeType | None:
         """Return the module's code, so that `python -m` accepts the old path."""

@@ -21,8 +21,7 @@ randomness are arguments, so the simulator can replay any history from a seed (N
 A component is an object that exists once per node. Its constructor takes the `NodeContext`, and
 starts by listing the shared state and the other components that it uses.
 
-In identifiers, a `register` is a partition's ownership record, and to `mint` is to assign a write
-its dot.
+To `mint` is to assign a write its dot.
 
 Suggested reading order: `dvv`, `replica`, `writes`, `fanout`, `reads`, `hints`, `hint_delivery`,
 `exchange`, `schedule`, `merkle_diff`, `node`. See `dynamo/docs/internals` for the architecture and

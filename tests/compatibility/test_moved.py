@@ -30,7 +30,7 @@ def _only_this_checkout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def in_new_process(program):
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-"], input=program, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout.split()
 
@@ -53,7 +53,14 @@ def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp
         if not source and not name.startswith("_")
     ]
     assert len(paths) > 1000
-    assert [path for path in paths if not hasattr(import_module(path[0]), path[1])] == []
+    # A new process, in which no path of another release has been imported.
+    program = f"""if 1:
+        import dynamo.sim, importlib
+        for module, name in {paths}:
+            if not hasattr(importlib.import_module(module), name):
+                print(module + "." + name)
+    """
+    assert in_new_process(program) == []
 
 
 def test_an_old_module_path_returns_the_current_module():

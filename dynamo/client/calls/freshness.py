@@ -28,7 +28,7 @@ PAUSE_MS_MIN, PAUSE_MS_MAX = 4, 128
 Lacks = Callable[[Versions], Versions]  # the required versions that a version vector lacks
 
 
-class FreshnessCheck(NamedTuple):
+class AcceptedRead(NamedTuple):
     """An acceptable read. With `purged`, no node holds the required version any longer."""
 
     op: Op
@@ -40,14 +40,14 @@ def uncovered(required: Versions, vector: Versions) -> Versions:
     return {actor: n for actor, n in required.items() if vector.get(actor, 0) < n}
 
 
-def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow[FreshnessCheck]:
+def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow[AcceptedRead]:
     """Return the successful get `op` if it is recent enough, or retry it until its deadline.
 
     While nodes keep responding, a purge check may continue past that deadline until
     `check_until_ms`. Raises StaleRead, whose message names the kind of `reader`.
     """
     if not lacks(peek(op.response.context)):
-        return FreshnessCheck(op)
+        return AcceptedRead(op)
     full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
     as_asked, all_owners = op.params, GetParams(m.ALL, m.ALL)
@@ -61,10 +61,10 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         yield op
         if op.response is not None:
             if not lacks(peek(op.response.context)):
-                return FreshnessCheck(op)
+                return AcceptedRead(op)
             check = _PurgeCheck(lacks, op, timeout_ms, max(check_until_ms, until_ms))
             if (yield from check.run(ask_all=params is all_owners)):
-                return FreshnessCheck(check.read, purged=True)
+                return AcceptedRead(check.read, purged=True)
             op, cause = check.last, check.obstacle or cause
         params = as_asked if params is all_owners else all_owners
         pause = Op(PAUSE, b"", op.ended_ms + pause_ms)

@@ -1,4 +1,4 @@
-"""The records of one logical request (`Op`), its attempts (`Attempt`) and their nodes (`NodeState`).
+"""The records of one logical request (`Op`), its attempts, and the state of their nodes.
 
 A put may have been applied once an attempt has been sent, unless a response rules that out:
 

@@ -80,7 +80,7 @@ def perform(job: Job) -> Outcome:
 
 
 # A worker, its process, and one line of output; b"" means end of file.
-WorkerOutput = tuple["Worker", "subprocess.Popen[bytes]", bytes]
+WorkerOutput = tuple["SeedWorker", "subprocess.Popen[bytes]", bytes]
 
 
 class SeedWorker:
