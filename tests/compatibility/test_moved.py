@@ -86,7 +86,8 @@ def test_an_old_name_returns_its_successor():
 def test_the_table_is_loaded_only_for_an_old_name():
     program = """if 1:
         import sys, dynamo.sim, dynamo.cli.main, dynamo.server.main
-        dynamo.sim.Ring(nodes=1).client().put("k", 1)
+        with dynamo.sim.Ring(nodes=1) as ring:
+            ring.client().put("k", 1)
         print("dynamo._compat" in sys.modules)
         from dynamo.core.cluster.ring import Register
         print("dynamo._compat" in sys.modules, Register.__name__)
