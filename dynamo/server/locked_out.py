@@ -13,7 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.failure_detector import FailureDetector
 
 CLIENTS_MAX = 10_000
-ENGINE_ID_LENGTH = 17  # of a client's sender id in every release; that of `Admin` has 16 characters
+ENGINE_ID_LENGTH = 17  # of a client's sender id in every release; an admin client's has 16
 
 
 class LockedOut:

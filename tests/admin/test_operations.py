@@ -240,12 +240,15 @@ def test_drain_reports_pending_hints_and_times_out(fake: FakeRing) -> None:
 @pytest.mark.parametrize(
     ("sentence", "nodes"),
     [
-        (MembershipOp("join", "n4", weight=1).sentence(), {"n4": "join"}),
-        (MembershipOp("leave", "n2").sentence(), {"n2": "leave"}),
-        (MembershipOp("remove", "n2", flags=FORCED).sentence(), {"n2": "remove"}),
-        (MembershipOp("reweight", "n2", weight=2).sentence(), {"n2": "reweight"}),
-        (MembershipOp("replace", "n2", "n6").sentence(), {"n6": "join", "n2": "leave"}),
-        (MembershipOp("replace", "n2", "n6", dead=True).sentence(), {"n6": "join", "n2": "remove"}),
+        (MembershipOp("join", "n4", weight=1).describe(), {"n4": "join"}),
+        (MembershipOp("leave", "n2").describe(), {"n2": "leave"}),
+        (MembershipOp("remove", "n2", flags=FORCED).describe(), {"n2": "remove"}),
+        (MembershipOp("reweight", "n2", weight=2).describe(), {"n2": "reweight"}),
+        (MembershipOp("replace", "n2", "n6").describe(), {"n6": "join", "n2": "leave"}),
+        (
+            MembershipOp("replace", "n2", "n6", unreachable=True).describe(),
+            {"n6": "join", "n2": "remove"},
+        ),
         ("n6 takes the places of n2, which leaves", {"n6": "join", "n2": "leave"}),
         ("roll back c3-9f21", {}),
         ("c3-9f21 is taken back", {}),

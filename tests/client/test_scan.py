@@ -149,7 +149,7 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     hand.delete(owner, "gone")
     node = hand.nodes[owner]
     value = (value_id("v2"), 0, 1, 0, b"v2")
-    node.hints.take(
+    node.hints.add(
         hand.storage_key(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1
     )
     hand.lose = lambda src, dst, message: True  # prevents hinted handoff

@@ -54,13 +54,14 @@ ADDED = {
     "PUT_OK": [b""], "GET_OK": [0, b"", 0], "CONFLICT": [0],
     "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip
+# Items are encoded as arrays, so only the order of these fields is part of the format.
 ITEMS = {
     "n": "incarnation host client_port peer_port zone",
     "w": "ver status weight flags",
-    "s": "ver verb args",
+    "s": "ver kind args",
     "l": "number ident",
-    "t": "state started_wall_ms verbs before",
-    "r": "ver phase tie cur next",
+    "t": "state started_wall_ms entries before",
+    "r": "ver phase tie current next",
     "k": "ver publics allow",
     "p": "ver conflicts type r w ttl_ms",
     "g": "ver tie owners",

@@ -55,7 +55,7 @@ class Caller:
             return
         entry = reply.json()
         values = [sibling["value"] for sibling in entry["siblings"]]
-        self.reads.note(key, begun, monotonic(), tags(values))
+        self.reads.record(key, begun, monotonic(), tags(values))
         tag = (self.number, self.writes.begin(key, monotonic()))
         value = {"tag": tag, "items": sorted({tag, *items(values)})}
         reply = self.send("PUT", f"/keys/{key}", value, dynamo_context=entry["context"])

@@ -224,7 +224,7 @@ def test_peer_port_rejects_unknown_and_client_keys(rig: Rig) -> None:
 
 
 def test_rejected_peer_gets_an_auth_failure_and_connects_once_admitted(rig: Rig) -> None:
-    """A joining node can connect before its key is gossiped. For its retries, see `refusals`."""
+    """A joining node can connect before its key is gossiped. See `handshake_monitor`."""
     key = new_pair()
     n3 = rig.peer(key)
     rig.sockets.append(monitor := n3.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH))

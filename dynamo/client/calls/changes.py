@@ -27,7 +27,7 @@ from dynamo.core.values import crdt as cv
 from dynamo.core.values import packed
 
 R = TypeVar("R")
-Change = list[Any]  # a `core.convergent` operation; in a remove, the element is unencoded
+Change = list[Any]  # a `core.values.crdt` operation; in a remove, the element is unencoded
 Path = list[tuple[int, str]]
 Put = Callable[[list[Change]], R]
 

@@ -21,8 +21,8 @@ ZeroMQ behaviour that shapes this module:
     a connection breaks with unread frames (libzmq#4364).
   * LINGER is 0, so unsent frames never delay exit.
   * ZeroMQ resolves host names in its only I/O thread, where slow DNS would stall every client. It
-    is given IP addresses instead (see `names`). Names are resolved again while disconnected, and at
-    growing intervals while connected.
+    is given IP addresses instead (see `resolver`). Names are resolved again while disconnected, and
+    at growing intervals while connected.
   * After a node rejects the access key, the socket never reconnects. A monitor reports this, the
     socket is closed after a pause, and the next request opens a new one.
   * A handshake with a recreated ring fails without a reason, because the ring's public key differs.

@@ -1,6 +1,6 @@
 """Possibly deleted keys that a node has set aside: reporting, export, offering and purging.
 
-The commands run against in-process nodes, through a replacement for `Admin`.
+The commands run against in-process nodes, through a replacement for `AdminTransport`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
 class HandTransport:
-    """An `Admin` that talks to the nodes of a `ManualRing` instead of using sockets."""
+    """An `AdminTransport` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
     def __init__(self, hand: ManualRing) -> None:
         self.hand = hand
