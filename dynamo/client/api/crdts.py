@@ -35,8 +35,11 @@ R = TypeVar("R")
 Awaited = Coroutine[Any, Any, T]
 
 
-class _Requests:
-    """Sends a handle's requests. With asyncio, `put` and `get` return awaitables."""
+class _Wire:
+    """Sends a handle's requests. With asyncio, `put` and `get` return awaitables.
+
+    Pickled handles contain the name of this class, its slots and `_Handle._wire`.
+    """
 
     __slots__ = ("_key", "_kind", "_ttl", "_view")
 
@@ -64,19 +67,19 @@ class _Requests:
 class _Handle(CrdtChanges[R], Generic[V, R]):
     """The base class of all CRDT handles."""
 
-    __slots__ = ("_requests",)
+    __slots__ = ("_wire",)
 
     KIND: ClassVar[int]
 
     def __init__(self, view: View[Any], key: Key, ttl: Seconds | None = None) -> None:
-        self._requests = _Requests(view, key, self.KIND, ttl)
-        super().__init__([], self._requests.put)
+        self._wire = _Wire(view, key, self.KIND, ttl)
+        super().__init__([], self._wire.put)
 
     def __repr__(self) -> str:
-        return repr(self._requests)
+        return repr(self._wire)
 
     def _value(self) -> V:
-        current: V = self._requests.get()
+        current: V = self._wire.get()
         return current
 
 

@@ -317,7 +317,7 @@ class Members(RingVersion, Staged):
 
 
 class Table(RingVersion):
-    """Ownership by partition. A register is (version, phase, current owners, next owners)."""
+    """The ownership record of each partition: (version, phase, current owners, next owners)."""
 
     n: int
     partitions: int

@@ -641,7 +641,7 @@ class ClusterState:
         owned = Counter(
             n for partition in range(self._config.partitions) for n in self.table.writers(partition)
         )
-        assert +self._owned == owned, "ownership counts must match the registers"
+        assert +self._owned == owned, "ownership counts must match the table"
         total, rows = 0, dict(self.store.scan(RING))
         for bucket in [
             *range(-(-self._config.partitions // PARTITIONS_PER_BUCKET)),

@@ -115,7 +115,7 @@ def advanced(ownership: Ownership) -> Ownership:
     """Return the record in its next phase: COPYING to SWITCHED to DONE."""
     if ownership.phase == COPYING:
         return ownership._replace(phase=SWITCHED)
-    assert ownership.phase == SWITCHED, "only the register of a moving partition can advance"
+    assert ownership.phase == SWITCHED, "only a moving partition can advance"
     tie = planner.tie_of(ownership.next, ())
     return Ownership(ownership.ver, DONE, tie, ownership.next, ())
 
@@ -205,7 +205,7 @@ class OwnershipTable:
             shape = tuple((m.name, m.zone, m.weight) for m in self.members.values())
             ownerships = _first_ownerships(shape, n, partitions)
         self.ownerships = list(ownerships)
-        assert len(self.ownerships) == partitions, "each partition must have one register"
+        assert len(self.ownerships) == partitions, "each partition must have one record"
         self._readers = [ownership.readers for ownership in self.ownerships]
         self._writers = [_union(ownership) for ownership in self.ownerships]
         # The ring version shown to operators and clients: the total steps of all records. It

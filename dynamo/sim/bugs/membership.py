@@ -43,7 +43,7 @@ def news_never_compared(patcher: Patcher) -> None:
 
 @bug("G1, R3", "N0", "I10", "I6", "I11", trigger=moving("kill"))
 def register_adopted_and_not_written_down(patcher: Patcher) -> None:
-    """A register received by gossip is not persisted."""
+    """An ownership record received by gossip is not persisted."""
     real = ClusterState.adopt
 
     def adopt(self: ClusterState, partition: int, ownership: Ownership) -> bool:

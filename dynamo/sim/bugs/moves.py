@@ -46,7 +46,7 @@ bug = BugRegistry("membership")
     rare=True,
 )
 def no_fence(patcher: Patcher) -> None:
-    """Requests are served without checking their ownership register version."""
+    """Requests are served without checking their ownership version."""
     patcher.set(Routing, "reject_if_stale", lambda self, *request: False)
 
 

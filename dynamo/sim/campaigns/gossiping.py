@@ -280,7 +280,7 @@ def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5)
 
 
 def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> GossipCost:
-    """Measure gossip when many registers change within a second, as during rebalancing.
+    """Measure gossip when many ownership records change within a second, as in rebalancing.
 
     `knowing` nodes learn of each change immediately, from the nodes that move the partition.
     `rounds` counts from the last change. Bytes cover that second and the time after it.

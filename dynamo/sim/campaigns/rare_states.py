@@ -35,7 +35,7 @@ GROUPS: dict[str, dict[str, str]] = {
         "late_puts": "a late first attempt is treated as a retry",
         "ids_found": "a retry finds its put applied and issues no new dot",
         "questions_unanswered": "a put continues after its id lookup times out",
-        "asked_again": "an id lookup is retried with a newer register",
+        "asked_again": "an id lookup is retried with a newer ownership record",
         "ids_met_again": "a second dot of a superseded put arrives",
         "ids_hidden": "a duplicate dot cannot be removed from its list and is hidden",
         "ids_kept_for_a_row": "an id is due to be forgotten while a row still holds it",
@@ -107,7 +107,7 @@ GROUPS: dict[str, dict[str, str]] = {
         "answered DiskFull": "a node short of space refuses puts",
         "answered TooManySiblings": "a client is told to read before writing",
         "refused": "an invalid request is rejected without effect",
-        "stale_register": "a request under an older register is refused with the newer one",
+        "stale_register": "a request with an old ownership record is refused with the newer one",
         "malformed frame dropped": "a corrupt frame is counted and dropped",
     },
     "load": {

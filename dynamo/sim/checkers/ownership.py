@@ -1,6 +1,6 @@
 """Checks membership and ownership invariants on every disk (I10, I11).
 
-- I10: a stored register never regresses, and its lists have at most N distinct nodes. Switched
+- I10: a stored record never regresses, and its lists have at most N distinct nodes. Switched
   versions form one chain, in which each starts from the owners that the previous one ended with.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
@@ -70,7 +70,7 @@ class OwnershipChecker(Checker):
                 self.oracle.accuse(
                     "I10",
                     b"",
-                    f"{host.name} has an invalid register for partition {partition}: {ownership}",
+                    f"{host.name} has an invalid record for partition {partition}: {ownership}",
                 )
         if ownership.phase == SWITCHED:
             self._switched(host, partition, ownership.ver, ownership.current, ownership.next)

@@ -1,7 +1,7 @@
 """A global view of the cluster state, merged from all nodes.
 
-No single node is always up to date. Invariants are checked against the highest register of each
-partition and the latest membership status of each node that any node has accepted.
+No single node is always up to date. Invariants are checked against the newest ownership record of
+each partition and the latest membership status of each node that any node has accepted.
 """
 
 from __future__ import annotations

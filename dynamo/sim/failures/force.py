@@ -229,10 +229,10 @@ def _partition_doubted(real: Real, roll: Roll) -> Real:
 
 
 def _register_refused(real: Real, roll: Roll) -> Real:
-    """A request is rejected with the same register that it carried, and is retried."""
+    """A request is rejected with the same ownership record that it carried, and is retried."""
 
     def stale(self: Routing, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
-        # Make the sender's register appear one version older, so that the real code rejects it.
+        # Make the sender's record appear one version older, so that the real code rejects it.
         is_stale: bool = real(self, sender, req, partition, ver - 1 if roll() else ver, phase)
         return is_stale
 

@@ -1,0 +1,33 @@
+"""Objects that an earlier release pickled, as for a task queue, load and work in this one."""
+
+import pickle
+import subprocess
+import sys
+
+import pytest
+
+import dynamo
+from tests.support.releases import RELEASES, code_of, environment
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
+
+DUMP = """
+import dynamo, pickle, sys
+with dynamo.connect(sys.argv[1], timeout=30) as kv:
+    session = dynamo.Session()
+    written = kv.with_session(session).put("k", 1)
+    objects = kv, kv.counter("c"), kv.read("k"), written, session, kv.get_many(["k", "absent"])
+    sys.stdout.buffer.write(pickle.dumps(objects))
+"""
+
+
+def test_clients_handles_and_results_pickled_by_0_4_are_usable(tmp_path):
+    old = environment(code_of(RELEASES["0.4.0"], tmp_path))
+    with dynamo.local(nodes=1) as ring:
+        dumped = subprocess.check_output([sys.executable, "-c", DUMP, ring.url], env=old)
+        kv, counter, entry, written, session, results = pickle.loads(dumped)
+        with kv:
+            counter.increment(2)
+            assert (kv["c"], kv.with_session(session)["k"], entry.value) == (2, 1, 1)
+            assert (written.acked_by, results.found) == (["n1"], {"k": 1})
+            assert kv.read("k").context == entry.context
