@@ -237,18 +237,25 @@ def test_drain_reports_pending_hints_and_times_out(fake: FakeRing) -> None:
         assert admin.drain("n1") == 5
 
 
+OPERATIONS = [
+    (MembershipOp("join", "n4", weight=1), {"n4": "join"}),
+    (MembershipOp("leave", "n2"), {"n2": "leave"}),
+    (MembershipOp("remove", "n2", flags=FORCED), {"n2": "remove"}),
+    (MembershipOp("reweight", "n2", weight=2), {"n2": "reweight"}),
+    (MembershipOp("replace", "n2", "n6"), {"n6": "join", "n2": "leave"}),
+    (MembershipOp("replace", "n2", "n6", unreachable=True), {"n6": "join", "n2": "remove"}),
+]
+
+
+@pytest.mark.parametrize(("op", "nodes"), OPERATIONS)
+def test_an_operation_reports_its_effect_on_each_node(op, nodes) -> None:
+    assert op.effects() == nodes
+
+
 @pytest.mark.parametrize(
     ("sentence", "nodes"),
     [
-        (MembershipOp("join", "n4", weight=1).describe(), {"n4": "join"}),
-        (MembershipOp("leave", "n2").describe(), {"n2": "leave"}),
-        (MembershipOp("remove", "n2", flags=FORCED).describe(), {"n2": "remove"}),
-        (MembershipOp("reweight", "n2", weight=2).describe(), {"n2": "reweight"}),
-        (MembershipOp("replace", "n2", "n6").describe(), {"n6": "join", "n2": "leave"}),
-        (
-            MembershipOp("replace", "n2", "n6", unreachable=True).describe(),
-            {"n6": "join", "n2": "remove"},
-        ),
+        *((op.describe(), nodes) for op, nodes in OPERATIONS),
         ("n6 takes the places of n2, which leaves", {"n6": "join", "n2": "leave"}),
         ("roll back c3-9f21", {}),
         ("c3-9f21 is taken back", {}),

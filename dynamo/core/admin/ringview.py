@@ -107,6 +107,11 @@ class RingView:
             "arcs_done": len(progress.partition_ids) - len(progress.unfinished),
             "waiting": self._waiting(number, progress) + here,
             "waiting_here": here,
+            "nodes": {
+                node: effect
+                for op in filter(None, map(op_of, task.entries))
+                for node, effect in op.effects().items()
+            },
         }
 
     def _waiting_here(self, progress: TaskProgress) -> list[str]:

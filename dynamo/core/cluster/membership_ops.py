@@ -86,6 +86,12 @@ class MembershipOp(NamedTuple):
             report["discard"] = bool(self.flags & DISCARD)
         return report
 
+    def effects(self) -> dict[str, str]:
+        """Map each affected node to "join", "leave", "remove" or "reweight"."""
+        if self.kind == "replace":
+            return {self.by: "join", self.node: "remove" if self.unreachable else "leave"}
+        return {self.node: self.kind}
+
     def describe(self) -> str:
         """Describe the operation. Released CLIs parse the words "joins", "takes" and "leaves"."""
         if self.kind == "join":

@@ -264,6 +264,7 @@ def test_task_shows_changes_progress_and_blockers() -> None:
         "state": "running",
         "started_wall_ms": 9_000,
         "arcs_done": 0,
+        "nodes": {"n5": "join", "n2": "leave"},
         "changes": ["n2 leaves", "n5 joins with weight 1"],
         "waiting_here": [],
     }
