@@ -27,7 +27,6 @@ from dynamo.cli.common import key_types, show
 from dynamo.client.parsing import parse_duration, parse_level
 
 if TYPE_CHECKING:
-    from dynamo.admin.client import AdminClient
     from dynamo.admin.progress import ProgressCallback
     from dynamo.cli.common.progress import ProgressDisplay
     from dynamo.client.api.blocking import Bucket
@@ -58,13 +57,6 @@ class Shell:
     @timeout.setter
     def timeout(self, seconds: float | None) -> None:
         self.connection.timeout = seconds
-
-    @functools.cached_property
-    def admin(self) -> AdminClient:
-        """The admin API, on this command's connection."""
-        from dynamo.admin.client import AdminClient
-
-        return AdminClient(self.connection)
 
     def __enter__(self) -> Self:
         return self
