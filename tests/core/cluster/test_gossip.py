@@ -626,13 +626,13 @@ def shared_ring() -> Ring:
 @pytest.mark.thorough
 @given(st.lists(st.tuples(st.sampled_from(["n1", "n3", "n7"]), MESSAGES), max_size=6))
 @settings(max_examples=300)
-def test_garbage_never_crashes_a_node_and_is_never_forwarded(standing, sent):
+def test_garbage_never_crashes_a_node_and_is_never_forwarded(shared_ring, sent):
     """Invariant G3."""
-    node = standing.nodes["n2"]
-    standing.sent.clear()
-    standing.now += 1
-    inbox = [(sender, message, standing.now) for sender, message in sent]
-    for _, message in node.step(standing.now, inbox, standing.now):
+    node = shared_ring.nodes["n2"]
+    shared_ring.sent.clear()
+    shared_ring.now += 1
+    inbox = [(sender, message, shared_ring.now) for sender, message in sent]
+    for _, message in node.step(shared_ring.now, inbox, shared_ring.now):
         if isinstance(message, m.Items):
             for key, item in message.items:
                 assert it.KINDS[key[0]].parse(tuple(item)) == node.cluster.item(key)
