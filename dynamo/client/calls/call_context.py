@@ -110,6 +110,8 @@ class CallContext:
     """Validates the arguments of calls on one bucket, and builds their operations."""
 
     __slots__ = (
+        "_default_get",
+        "_default_put_flags",
         "callers",
         "clock",
         "coder",
@@ -139,6 +141,9 @@ class CallContext:
         self.prefix = prefix  # of the bucket's full keys: the length of its name, and the name
         self.group_prefix = b""  # replaces `prefix` in the view of one group
         self.session: SessionCache | None = None
+        # Most calls give no options of their own.
+        self._default_get = GetParams(options.r, options.pr, self._flags(None, False))
+        self._default_put_flags = self._flags(None, None)
 
     @property
     def bucket(self) -> str:
@@ -202,13 +207,14 @@ class CallContext:
 
     def get_op(self, full: bytes, until: int, read: ReadOptions = DEFAULT_READ) -> Op:
         """Build a get."""
-        options = self.options
-        params = GetParams(
-            options.r if read.r is None else level("r", read.r),
-            options.pr if read.pr is None else level("pr", read.pr),
-            self._flags(read.sloppy, False),
-        )
-        return Op(m.Get, full, until, params, tries=options.tries)
+        options, params = self.options, self._default_get
+        if read.r is not None or read.pr is not None or read.sloppy is not None:
+            params = GetParams(
+                options.r if read.r is None else level("r", read.r),
+                options.pr if read.pr is None else level("pr", read.pr),
+                self._flags(read.sloppy, False),
+            )
+        return Op(m.Get, full, until, params, m.CAUSAL, b"", options.tries)
 
     def fresh(self, full: bytes, op: Op) -> Flow[Op]:
         """Return the finished get `op`, or a retry of it if it is too stale for the session."""
@@ -226,10 +232,14 @@ class CallContext:
     ) -> PutParams:
         """Validate the options of a write, and fill in the bucket's defaults."""
         options = self.options
+        if write.sloppy is None and write.durable is None:
+            flags |= self._default_put_flags
+        else:
+            flags |= self._flags(write.sloppy, write.durable)
         return PutParams(
             options.w if write.w is None else level("w", write.w),
             options.pw if write.pw is None else level("pw", write.pw),
-            self._flags(write.sloppy, write.durable) | flags,
+            flags,
             0 if write.ttl is None else seconds_ms("ttl", write.ttl),
             payload,
         )

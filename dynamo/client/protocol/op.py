@@ -277,8 +277,9 @@ class Attempt:
                 *astuple(op.params),
             )
         if op.kind is m.Get:
-            r, pr, flags = astuple(op.params)
-            return m.Get(self.req, left_ms, op.key, version, 0, r, pr, flags | self.flags)
+            get = op.params
+            flags = get.flags | self.flags
+            return m.Get(self.req, left_ms, op.key, version, 0, get.r, get.pr, flags)
         if op.kind is m.Range:
             return m.Range(self.req, left_ms, op.key, *astuple(op.params))
         return op.kind(self.req, left_ms, *astuple(op.params))
