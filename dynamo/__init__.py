@@ -31,14 +31,12 @@ from __future__ import annotations
 
 import os
 import sys
-from functools import partial
 from importlib import import_module
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
+from dynamo import _import_hooks
 
+if TYPE_CHECKING:
     from dynamo.client import merge as merge
     from dynamo.client.api.aio import AsyncBucket, AsyncClient, connect_async
     from dynamo.client.api.batch import AsyncBatch, Batch
@@ -210,58 +208,7 @@ def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-class _MovedModuleFinder:
-    """An import hook that keeps the module paths of earlier releases working; see `_compat`."""
-
-    @staticmethod
-    def find_spec(name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if not name.startswith("dynamo."):
-            return None
-        from dynamo._compat import moved
-
-        return moved.find_module(name)
-
-
-def _moved_name(module: str, name: str) -> Any:
-    """A module's `__getattr__`, which looks up a top-level name of an earlier release."""
-    if name.startswith("__"):  # the import system and `inspect` probe for these
-        raise AttributeError(f"module {module!r} has no attribute {name!r}")
-    from dynamo._compat import moved
-
-    return moved.find_name(module, name)
-
-
-# A `__getattr__` stops CPython from caching lookups in a module, and each request makes about forty
-# in this one. It therefore gets one only when it is imported by an old path.
-_MESSAGES = "dynamo.core.base.messages"
-
-
-class _Package(ModuleType):
-    """A package that gives each of its modules `_moved_name` as its `__getattr__`.
-
-    The import system assigns each loaded module to an attribute of its parent. This is the one step
-    that source, compiled and frozen modules have in common.
-    """
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        super().__setattr__(name, value)
-        if type(value) is not ModuleType or value.__name__ != f"{self.__name__}.{name}":
-            return
-        if "__path__" in vars(value):
-            value.__class__ = _Package
-            for child, module in list(vars(value).items()):  # those that its `__init__` imported
-                setattr(value, child, module)
-        elif value.__name__ != _MESSAGES:
-            vars(value).setdefault("__getattr__", partial(_moved_name, value.__name__))
-
-    def __reduce__(self) -> Any:
-        """Pickle by name, as cloudpickle and dill do for ordinary modules."""
-        return import_module, (self.__name__,)
-
-
-# Appended last, so that it only handles modules that no other finder provides.
-sys.meta_path.append(_MovedModuleFinder)
-sys.modules[__name__].__class__ = _Package
+_import_hooks.install(sys.modules[__name__])
 
 if os.environ.get("DYNAMO_COMPILED") == "0":
     import_module("dynamo.sources").prefer()

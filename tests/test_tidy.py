@@ -72,9 +72,9 @@ BELOW = {
     "core": "",
 }
 # Modules without project imports, which every layer but the core may use.
-LEAVES = ("dynamo.sources", "dynamo.textfile")
+LEAVES = ("dynamo._import_hooks", "dynamo.sources", "dynamo.textfile")
 # The import hooks load the aliases when an old path or name is used.
-HOOK = ("dynamo", "dynamo._compat.moved")
+HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads and the whole client.
 HARNESS = "dynamo.sim.harness"
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.

@@ -89,10 +89,18 @@ def test_the_table_is_loaded_only_for_an_old_name():
         with dynamo.sim.Ring(nodes=1) as ring:
             ring.client().put("k", 1)
         print("dynamo._compat" in sys.modules)
-        from dynamo.core.cluster.ring import Register
-        print("dynamo._compat" in sys.modules, Register.__name__)
+        from dynamo.core.safety.paxos import Elector
+        print("dynamo._compat" in sys.modules, Elector.__name__)
     """
-    assert in_new_process(program) == ["False", "True", "Ownership"]
+    assert in_new_process(program) == ["False", "True", "Acceptor"]
+
+
+def test_modules_on_the_request_path_have_no_getattr():
+    program = """if 1:
+        import sys, dynamo.core.node, dynamo._import_hooks as hooks
+        print(*("__getattr__" in vars(sys.modules[name]) for name in hooks.HOT_MODULES))
+    """
+    assert in_new_process(program) == ["False"] * 3
 
 
 def test_a_module_of_a_renamed_package_is_loaded_once():

@@ -128,6 +128,17 @@ class TestInstalled:
             site, "-m", "dynamo", "sim", "run", "--seeds", "7..7"
         )
 
+    def test_old_names_of_compiled_modules_can_be_imported(self, site: Path) -> None:
+        program = """if 1:
+            import dynamo.core.node
+            from dynamo.core.cluster.ring import Register
+            from dynamo.core.coordinator.put_state import Put
+            from dynamo.core.dvv import shed
+            print(Register.__name__, Put.__name__, shed.__name__, bool(dynamo.sources.compiled()))
+        """
+        names = python(site, "-c", f"import dynamo.sources\n{program}").split()
+        assert names == ["Ownership", "PutOperation", "drop_superseded", "True"]
+
     def test_it_can_be_told_to_run_the_sources(self, site: Path) -> None:
         assert "-compiled)" in python(site, "-m", "dynamo", "version")
         assert "-compiled)" not in python(site, "-m", "dynamo", "version", DYNAMO_COMPILED="0")

@@ -1,0 +1,90 @@
+"""Loads `_compat` when a program uses a module path or a top-level name of an earlier release."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
+# A `__getattr__` stops CPython from caching the lookups in a module, which for these three would
+# add 4% to the work of a put. Their old names, copied from the table, are defined in advance.
+HOT_MODULES: dict[str, dict[str, str]] = {
+    "dynamo.core.base.messages": {},
+    "dynamo.core.cluster.ring": {
+        "Register": "Ownership",
+        "Table": "OwnershipTable",
+        "arc_of": "partition_of",
+        "arc_range": "partition_range",
+    },
+    "dynamo.core.values.dvv": {
+        "MERGES": "CRDT",
+        "Mintable": "ValueBuilder",
+        "fading": "expiry_times",
+        "has_merges": "has_crdt",
+        "lost_ids": "newly_superseded",
+        "overwritten": "overwrite_context",
+        "shed": "drop_superseded",
+        "standing": "not_superseded",
+    },
+}
+
+
+def install(package: ModuleType) -> None:
+    """Install the hooks for the `dynamo` package."""
+    # Appended last, so that it only handles modules that no other finder provides.
+    sys.meta_path.append(_MovedModuleFinder)
+    package.__class__ = _Package
+
+
+class _MovedModuleFinder:
+    """Finds a module by its old path."""
+
+    @staticmethod
+    def find_spec(name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if not name.startswith("dynamo."):
+            return None
+        from dynamo._compat import moved
+
+        return moved.find_module(name)
+
+
+def _moved_name(module: str, name: str) -> Any:
+    """A module's `__getattr__`, which finds a top-level name of an earlier release."""
+    if name.startswith("__"):  # the import system and `inspect` probe for these
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    from dynamo._compat import moved
+
+    return moved.find_name(module, name)
+
+
+class _Package(ModuleType):
+    """A package that makes the old names of each of its modules available.
+
+    The import system assigns each loaded module to an attribute of its parent. This is the one step
+    that source, compiled and frozen modules have in common.
+    """
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if type(value) is not ModuleType or value.__name__ != f"{self.__name__}.{name}":
+            return
+        names = vars(value)
+        if "__path__" in names:
+            value.__class__ = _Package
+            for child, module in list(names.items()):  # those that its `__init__` imported
+                setattr(value, child, module)
+        elif value.__name__ in HOT_MODULES:
+            aliases = HOT_MODULES[value.__name__].items()
+            # A compiled module can be assigned before its body has run, and again afterwards.
+            names.update({old: names[new] for old, new in aliases if new in names})
+        else:
+            names.setdefault("__getattr__", partial(_moved_name, value.__name__))
+
+    def __reduce__(self) -> Any:
+        """Pickle by name, as cloudpickle and dill do for ordinary modules."""
+        return import_module, (self.__name__,)
