@@ -27,7 +27,7 @@ from dynamo.bulk.records import EXPIRED
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
 from dynamo.core.base import groups
-from dynamo.datafiles import DataFileError, ReaderOptions, Records, Row, find_field, open_records
+from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, find_field, open_records
 
 PROGRESS_ROWS = 500
 READ_STEP = "records read"
@@ -47,7 +47,7 @@ class ImportResult(NamedTuple):
 
 @contextmanager
 def open_import(
-    file: str, bucket: str, reading: ReaderOptions, fields: FieldOptions, start: RecordPosition
+    file: str, bucket: str, reading: ReadOptions, fields: FieldOptions, start: RecordPosition
 ) -> Iterator[ImportJob]:
     """Open a file, or stdin for "-". `bucket` is for the records that do not name one."""
     reading = replace(reading, key=fields.key or ("key",))

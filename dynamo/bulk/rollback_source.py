@@ -21,7 +21,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
-from dynamo.datafiles import ReaderOptions, open_records
+from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.backup import BackupError, read_manifest
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class RollbackSource:
     def _export(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         if self._name.endswith(".partial"):
             self.gaps.append("the export did not finish")
-        with open_records(self._name, ReaderOptions(record_size_max=self._size_max)) as rows:
+        with open_records(self._name, ReadOptions(record_size_max=self._size_max)) as rows:
             for row in rows:
                 advance(1)
                 try:

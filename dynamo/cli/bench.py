@@ -30,7 +30,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.client.formatting import duration_text, escaped, escaped_lines, plural
-from dynamo.datafiles import DataFileError, ReaderOptions
+from dynamo.datafiles import DataFileError, ReadOptions
 from dynamo.demo.signals import StopSignals
 
 EXITS = {goal.PASS: exits.OK, goal.FAIL: exits.FAILED, goal.INCONCLUSIVE: exits.UNHEALTHY}
@@ -86,12 +86,12 @@ def bench(
         workload = _workload(name, keys, size)
         if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n'):
             raise ValueError("--delimiter must be one character other than a quote")
-        reading = ReaderOptions(encoding=encoding, delimiter=delimiter, header_line=header_line)
+        reading = ReadOptions(encoding=encoding, delimiter=delimiter, header_line=header_line)
         if records is not None:
             if size is not None:
                 raise ValueError("--size cannot be used with --records")
             workload = files.with_records(workload, records, reading)
-        elif reading != ReaderOptions():
+        elif reading != ReadOptions():
             raise ValueError("the file format options need --records")
         if out:
             hdr.require("hdrh", "matplotlib")

@@ -11,6 +11,6 @@ Start with `reader`. `source` decompresses and decodes, `json_rows` and `csv_row
 from __future__ import annotations
 
 from dynamo.datafiles.reader import Records, open_records
-from dynamo.datafiles.rows import DataFileError, ReaderOptions, Row, find_field
+from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field
 
-__all__ = ["DataFileError", "ReaderOptions", "Records", "Row", "find_field", "open_records"]
+__all__ = ["DataFileError", "ReadOptions", "Records", "Row", "find_field", "open_records"]

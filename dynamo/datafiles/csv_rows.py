@@ -13,7 +13,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from dynamo.datafiles import cells
-from dynamo.datafiles.rows import DataFileError, ReaderOptions, Row, find_field, stop_at, too_long
+from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
 from dynamo.datafiles.source import TextSource, has_invalid_bytes
 from dynamo.textfile import BOM
 
@@ -41,7 +41,7 @@ def _width(row: list[str]) -> int:
 
 
 def _parse(
-    lines: Iterable[str], delimiter: str, options: ReaderOptions, spaced: bool, strict: bool
+    lines: Iterable[str], delimiter: str, options: ReadOptions, spaced: bool, strict: bool
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of lines that precede it."""
     reader = csv.reader(
@@ -57,7 +57,7 @@ def _parse(
         before = reader.line_num
 
 
-def _layout(head: str, delimiter: str, first: int, options: ReaderOptions) -> _Layout:
+def _layout(head: str, delimiter: str, first: int, options: ReadOptions) -> _Layout:
     """Find the header at or after line `first`, assuming this delimiter."""
     lines = islice(io.StringIO(head, newline=""), first - 1, None)
     sample: list[tuple[int, list[str]]] = []
@@ -87,7 +87,7 @@ def _layout(head: str, delimiter: str, first: int, options: ReaderOptions) -> _L
 class CsvTable:
     """A delimited file. The constructor reads up to the header and raises DataFileError."""
 
-    def __init__(self, source: TextSource, options: ReaderOptions) -> None:
+    def __init__(self, source: TextSource, options: ReadOptions) -> None:
         self._source = source
         self._options = options
         # The csv module has one limit for the whole process. `_lines` enforces ours.

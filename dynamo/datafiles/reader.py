@@ -12,7 +12,7 @@ from typing import IO
 
 from dynamo.datafiles.csv_rows import CsvTable
 from dynamo.datafiles.json_rows import SCAN_OUTPUT, JsonDocument, is_redis_object, line_rows
-from dynamo.datafiles.rows import DataFileError, ReaderOptions, Row
+from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
 from dynamo.datafiles.source import TextSource
 
 SAMPLE_LINES = 20
@@ -24,7 +24,7 @@ class Records:
     `format` is jsonl, json, csv or tsv. `table` describes the header of the last two.
     """
 
-    def __init__(self, stream: IO[bytes], options: ReaderOptions, name: str = "") -> None:
+    def __init__(self, stream: IO[bytes], options: ReadOptions, name: str = "") -> None:
         source = self._source = TextSource(stream, options.encoding)
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
         redis = options.key in ((), ("key",)) and is_redis_object(source.head)
@@ -69,14 +69,14 @@ class Records:
 
 @contextmanager
 def open_records(
-    file: str | os.PathLike[str], options: ReaderOptions | None = None
+    file: str | os.PathLike[str], options: ReadOptions | None = None
 ) -> Iterator[Records]:
     """Open a file, or stdin for "-". Raises OSError and DataFileError."""
     if file == "-":
-        yield Records(sys.stdin.buffer, options or ReaderOptions())
+        yield Records(sys.stdin.buffer, options or ReadOptions())
     else:
         with open(file, "rb") as stream:
-            yield Records(stream, options or ReaderOptions(), os.fspath(file))
+            yield Records(stream, options or ReadOptions(), os.fspath(file))
 
 
 def _detect(head: str, name: str) -> str:

@@ -17,7 +17,7 @@ class DataFileError(DynamoError):
 
 
 @dataclass(frozen=True, slots=True)
-class ReaderOptions:
+class ReadOptions:
     """How to read a file. Anything left unset is detected."""
 
     format: str | None = None  # jsonl, json, csv or tsv

@@ -9,7 +9,7 @@ import msgspec
 from starlette.responses import Response
 
 from dynamo.client.api.aio import AsyncBucket
-from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.operations import put_keeping_expiry
 from dynamo.client.calls.results import Entry, Written, etag_of
 from dynamo.client.causality.context import AUTO, Auto, Context
@@ -119,7 +119,7 @@ class Write(NamedTuple):
         if self.payload is None:
             return await view.delete(self.key, context=context, if_match=etag)
         if self.keep_ttl:
-            options = WriteOptions(ttl=self.ttl)
+            options = WriteArgs(ttl=self.ttl)
             flow = put_keeping_expiry(view._calls, self.key, self.payload, context, options, etag)
             written: Written = await view._driver.run(flow)
             return written

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
+from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.conditional import Target, overtaken, put_if_same
 from dynamo.client.calls.responses import left_ms, response_of
@@ -87,7 +87,7 @@ def merge(records: Iterable[Record]) -> Record:
 
 def read(calls: CallContext, key: str, pr: Level | None = None) -> Flow[Stored]:
     """Read a session id and merge its siblings."""
-    op = calls.get_op(calls.full_key(key), calls.deadline_ms(), ReadOptions(r=pr, pr=pr))
+    op = calls.get_op(calls.full_key(key), calls.deadline_ms(), ReadArgs(r=pr, pr=pr))
     yield op
     response: m.GetOk = response_of(op)
     siblings = list(_decode(response.values))
@@ -110,7 +110,7 @@ def write(
     if record.ended or not all(field.data for field in record.fields.values()):
         ttl_ms += GRACE_MS  # outlive siblings that still hold what this record removes
     payload = _encode(record)
-    params = calls.put_params(WriteOptions(ttl=ttl_ms / 1000), payload)
+    params = calls.put_params(WriteArgs(ttl=ttl_ms / 1000), payload)
     full, until = calls.full_key(key), calls.deadline_ms()
     if can_retry and len(payload) >= LARGE_BYTES:
         op = yield from put_if_same(calls, Target(full, params, until), payload, context, None)

@@ -15,7 +15,7 @@ import pytest
 import dynamo
 from dynamo.client import merge
 from dynamo.client.calls import operations, writing
-from dynamo.client.calls.call_context import ReadOptions, WriteOptions
+from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -44,7 +44,7 @@ def test_put_without_a_read_uses_the_last_context_the_client_received() -> None:
 def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> None:
     for doubtful in (False, True):
         client = ScriptedClient()
-        flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
+        flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteArgs())
         first = next(flow)
         first.put_id, first.sent, first.uncertain = b"id", 2, doubtful
         first.response = conflict(b"c2", "theirs")
@@ -61,7 +61,7 @@ def test_repeated_conflict_from_an_old_node_falls_back_to_a_causal_put() -> None
 
 def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
     client = ScriptedClient()
-    flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteOptions())
+    flow = operations.put(client._calls, "k", 1, dynamo.AUTO, WriteArgs())
     first = next(flow)
     first.started_ms, first.deadline_ms, first.asked_ms, first.ended_ms = 0, 1_000, 749, 750
     first.response = conflict(b"c2", "theirs")
@@ -346,7 +346,7 @@ def test_modify_keeps_the_ttl_unless_given_a_new_one() -> None:
     for ttl, expected in ((None, 60_000), (5, 5_000)):
         client = ScriptedClient()
         client.run(
-            writing.modify(client._calls, "k", lambda x: x + 1, 0, WriteOptions(ttl=ttl)),
+            writing.modify(client._calls, "k", lambda x: x + 1, 0, WriteArgs(ttl=ttl)),
             ends,
             put_ok(b"c2"),
         )
@@ -426,7 +426,7 @@ def test_get_many_sorts_keys_into_found_missing_and_failed() -> None:
             return dynamo.QuorumTimeout("too late")
         return get_ok(b"c", "v") if name == b"found" else get_ok(b"c")
 
-    results = run_batch(operations.get_many(client._calls, keys, ReadOptions()), answer, [])
+    results = run_batch(operations.get_many(client._calls, keys, ReadArgs()), answer, [])
     assert results.found == {"found": "v"}
     assert results.missing == ["missing"]
     assert {key: type(error) for key, error in results.failed.items()} == {
@@ -444,11 +444,11 @@ def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> No
         return dynamo.QuorumTimeout("late") if op.key[-1:] == b"b" else put_ok(b"c")
 
     results = run_batch(
-        operations.put_many(client._calls, items, dynamo.AUTO, WriteOptions(), False), answer, []
+        operations.put_many(client._calls, items, dynamo.AUTO, WriteArgs(), False), answer, []
     )
     assert isinstance(results.found["a"], dynamo.Written)
     assert isinstance(results.failed["b"], dynamo.QuorumTimeout)
-    flow = operations.put_many(client._calls, items, dynamo.AUTO, WriteOptions(), True)
+    flow = operations.put_many(client._calls, items, dynamo.AUTO, WriteArgs(), True)
     with pytest.raises(dynamo.BatchError) as caught:
         run_batch(flow, answer, [])
     assert set(caught.value.failed) == {"b"}
@@ -464,14 +464,14 @@ def test_batch_bounds_operations_and_bytes_in_flight() -> None:
     client = ScriptedClient()
     together: list[int] = []
     keys = [f"k{i}" for i in range(2_000)]
-    flow = operations.get_many(client._calls, keys, ReadOptions())
+    flow = operations.get_many(client._calls, keys, ReadArgs())
     results = run_batch(flow, lambda op: get_ok(b"c", 1), together)
     assert len(results.found) == 2_000
     assert max(together) == 512
     big = {f"k{i}": b"x" * (4 << 20) for i in range(12)}
     together = []
     run_batch(
-        operations.put_many(client._calls, big, None, WriteOptions(), False),
+        operations.put_many(client._calls, big, None, WriteArgs(), False),
         lambda op: put_ok(b"c"),
         together,
     )

@@ -48,9 +48,9 @@ def test_the_table_is_current():
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp_path):
     paths = [
         (module, name)
-        for module, names in update_moved.inventory(code_of(RELEASES[release], tmp_path)).items()
-        for name, source in names.items()
-        if not source and not name.startswith("_")
+        for module, body in update_moved.parse_modules(code_of(RELEASES[release], tmp_path))
+        for name in update_moved.own_names(body)
+        if not name.startswith("_")
     ]
     assert len(paths) > 1000
     # A new process, in which no path of another release has been imported.

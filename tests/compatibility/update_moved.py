@@ -49,25 +49,37 @@ def top_level(body: Sequence[ast.stmt]) -> Iterator[tuple[str, str]]:
             yield from top_level(node.body)
 
 
+def parse_modules(root: Path) -> Iterator[tuple[str, list[ast.stmt]]]:
+    """Yield the path and the statements of each importable module of the package in `root`."""
+    for path in sorted((root / "dynamo").rglob("*.py")):
+        if path.stem not in ("__main__", "builder"):
+            module = ".".join(path.relative_to(root).with_suffix("").parts)
+            yield module.removesuffix(".__init__"), ast.parse(path.read_text("utf-8")).body
+
+
 def inventory(root: Path) -> Inventory:
-    """List the importable modules of the package in `root`, with their top-level names."""
-    return {
-        ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): dict(
-            top_level(ast.parse(path.read_text("utf-8")).body)
-        )
-        for path in sorted((root / "dynamo").rglob("*.py"))
-        if path.stem not in ("__main__", "builder")
-    }
+    """List the modules of the package in `root`, with their top-level names."""
+    return {module: dict(top_level(body)) for module, body in parse_modules(root)}
+
+
+def own_names(body: Sequence[ast.stmt]) -> list[str]:
+    """Return the names that a module defines, and those that it imports for its `__all__`."""
+    exported = [
+        name
+        for node in body
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+        for name in ast.literal_eval(node.value)
+    ]
+    return [name for name, source in top_level(body) if not source or name in exported]
 
 
 def released() -> Inventory:
-    """List the modules of all releases, with the names that each of them defined."""
+    """List the modules of all releases, each with its `own_names`."""
     modules: Inventory = {}
     for revision in RELEASES.values():
         with tempfile.TemporaryDirectory() as folder:
-            for module, names in inventory(code_of(revision, Path(folder))).items():
-                defined = {name: "" for name, source in names.items() if not source}
-                modules.setdefault(module, {}).update(defined)
+            for module, body in parse_modules(code_of(revision, Path(folder))):
+                modules.setdefault(module, {}).update(dict.fromkeys(own_names(body), ""))
     return modules
 
 

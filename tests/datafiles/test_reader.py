@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo.datafiles import DataFileError, ReaderOptions, Records, Row, json_rows, open_records
+from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
 from dynamo.net.key_files import SecretFileError, read_secret
 from dynamo.textfile import EncodingError, decode_text
 
@@ -39,7 +39,7 @@ LAYOUTS = {
 
 def rows(data: str | bytes, **options) -> list[Row]:
     raw = data.encode() if isinstance(data, str) else data
-    return list(Records(io.BytesIO(raw), ReaderOptions(**options)))
+    return list(Records(io.BytesIO(raw), ReadOptions(**options)))
 
 
 def values(data: str | bytes, **options) -> list[object]:
@@ -155,7 +155,7 @@ def test_an_oversized_record_is_refused_without_being_loaded(layout, tmp_path):
     (tmp_path / "f").write_text(layout % ("x" * 30_000_000))
     tracemalloc.start()
     try:
-        with open_records(tmp_path / "f", ReaderOptions(record_size_max=100_000)) as records:
+        with open_records(tmp_path / "f", ReadOptions(record_size_max=100_000)) as records:
             (message,) = (f"line {row.line}: {row.problem}" for row in records if row.problem)
     except DataFileError as error:
         message = str(error)
@@ -186,7 +186,7 @@ def test_no_shape_makes_an_oversized_record_expensive(tmp_path, start, unit):
     (tmp_path / "f").write_text(start + unit * 4_000_000)
     tracemalloc.start()
     try:
-        with open_records(tmp_path / "f", ReaderOptions(record_size_max=500_000)) as records:
+        with open_records(tmp_path / "f", ReadOptions(record_size_max=500_000)) as records:
             (problem,) = (row.problem for row in records if row.problem)
     except DataFileError as error:
         problem = str(error)

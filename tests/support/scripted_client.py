@@ -7,7 +7,7 @@ from typing import Any
 
 import dynamo
 from dynamo.client.calls import operations, writing
-from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import SystemClock
@@ -77,12 +77,10 @@ class ScriptedClient(View[Any]):
     def put(
         self, value: Any, *responses: Message, context: Any = dynamo.AUTO, key: Any = "k"
     ) -> Any:
-        return self.run(
-            operations.put(self._calls, key, value, context, WriteOptions()), *responses
-        )
+        return self.run(operations.put(self._calls, key, value, context, WriteArgs()), *responses)
 
     def delete(self, *responses: Message, context: Any = dynamo.AUTO) -> Any:
-        return self.run(operations.delete(self._calls, "k", context, WriteOptions()), *responses)
+        return self.run(operations.delete(self._calls, "k", context, WriteArgs()), *responses)
 
     def get(self, *responses: Message, default: Any = None, merge: Any = None) -> Any:
         return self.run(operations.get(self._calls, "k", default, merge=merge), *responses)

@@ -11,7 +11,7 @@ import msgspec
 
 from dynamo.bench.workloads import ycsb
 from dynamo.bench.workloads.definition import KINDS, VALUE_BYTES_MAX, Workload, WorkloadError
-from dynamo.datafiles import ReaderOptions, open_records
+from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.config import unknown_name_error
 from dynamo.textfile import EncodingError, decode_text
 
@@ -73,7 +73,7 @@ def parse(name: str, text: str) -> Workload:
     return Workload(name, title, about, tuple(mix.items()), **data)
 
 
-def with_records(workload: Workload, file: str, options: ReaderOptions | None = None) -> Workload:
+def with_records(workload: Workload, file: str, options: ReadOptions | None = None) -> Workload:
     """Return a workload whose values are the file's records, encoded as compact JSON."""
     records: list[bytes] = []
     total, warnings = 0, workload.warnings

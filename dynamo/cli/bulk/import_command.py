@@ -32,7 +32,7 @@ from dynamo.client.formatting import (
 from dynamo.client.options import bucket_name
 from dynamo.core.base import groups
 from dynamo.datafiles import (
-    ReaderOptions,
+    ReadOptions,
     Records,
     dialects,
 )
@@ -88,7 +88,7 @@ def import_(
     from_line: int | None,
     from_record: int | None,
     key_prefix: str | None,
-    reading: ReaderOptions,
+    reading: ReadOptions,
     **fields: Any,
 ) -> int:
     """Import JSON Lines, a JSON array, CSV or TSV from FILE, or from stdin if FILE is -.
@@ -116,7 +116,7 @@ def import_(
         return _preview(shell, file, job) if dry_run else _store(shell, file, job)
 
 
-def _check_format(shell: Shell, source: Records, reading: ReaderOptions) -> None:
+def _check_format(shell: Shell, source: Records, reading: ReadOptions) -> None:
     table = source.table
     if table is None:
         for_csv = reading.types or reading.columns or reading.delimiter or reading.lowercase_header

@@ -10,7 +10,7 @@ import click
 
 from dynamo.cli.common.shared import Function
 from dynamo.datafiles.cells import TYPES
-from dynamo.datafiles.rows import RECORD_SIZE_MAX, ReaderOptions
+from dynamo.datafiles.rows import RECORD_SIZE_MAX, ReadOptions
 
 MAX_RECORD_MB = click.option(
     "--max-record-mb",
@@ -49,13 +49,13 @@ def file_options(function: Function) -> Function:
 
     @functools.wraps(function)
     def run(*arguments: Any, max_record_mb: int | None, **given: Any) -> Any:
-        names = {field.name for field in fields(ReaderOptions)} - {"key", "record_size_max"}
+        names = {field.name for field in fields(ReadOptions)} - {"key", "record_size_max"}
         own = {name: given.pop(name) for name in names}
         own["types"] = _types(own["types"])
         own["delimiter"] = _delimiter(own["delimiter"])
         own["columns"] = tuple(own["columns"].split(",")) if own["columns"] else ()
         own["record_size_max"] = max_record_mb << 20 if max_record_mb else RECORD_SIZE_MAX
-        return function(*arguments, reading=ReaderOptions(**own), **given)
+        return function(*arguments, reading=ReadOptions(**own), **given)
 
     decorated: Function = run
     for option in reversed(_OPTIONS):

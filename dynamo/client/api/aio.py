@@ -29,7 +29,7 @@ from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional, operations, writing
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
-from dynamo.client.calls.call_context import ReadOptions, WriteOptions, checked_merge
+from dynamo.client.calls.call_context import ReadArgs, WriteArgs, checked_merge
 from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
@@ -106,7 +106,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         come from primary replicas. `timeout` is in seconds. Raises QuorumUnavailable or
         QuorumTimeout if too few replicas respond.
         """
-        options = ReadOptions(r, pr, sloppy, timeout)
+        options = ReadArgs(r, pr, sloppy, timeout)
         return await self._driver.run(operations.get(self._calls, key, default, options, merge))
 
     async def read(
@@ -123,7 +123,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
-        flow = operations.read(self._calls, key, ReadOptions(r, pr, sloppy, timeout))
+        flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout))
         return await self._driver.run(explained(flow) if explain else flow)
 
     async def put(
@@ -152,7 +152,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         acknowledgements must come from primary replicas. `ttl` and `timeout` are seconds or a
         timedelta. After QuorumTimeout, the write may still be applied.
         """
-        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put(self._calls, key, value, context, options, if_match)
         return await self._driver.run(explained(flow) if explain else flow)
 
@@ -171,7 +171,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         explain: bool = False,
     ) -> Written:
         """Delete a key. A missing key is not an error. The options are those of `put`."""
-        options = WriteOptions(w, pw, sloppy, durable, timeout=timeout)
+        options = WriteArgs(w, pw, sloppy, durable, timeout=timeout)
         flow = operations.delete(self._calls, key, context, options, if_match)
         return await self._driver.run(explained(flow) if explain else flow)
 
@@ -189,7 +189,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         In a healthy ring, exactly one of several racing calls returns True. This is not a lock:
         during failures several can succeed, and their values become siblings.
         """
-        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
         return await self._driver.run(conditional.add(self._calls, key, value, options))
 
     async def touch(
@@ -205,7 +205,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This writes a new version of the value, which can survive a concurrent delete during
         failures. Siblings are merged, or raise ConflictError if there is no merge function.
         """
-        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
         return await self._driver.run(conditional.touch(self._calls, key, options))
 
     async def ttl(
@@ -215,7 +215,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         Raises KeyMissing if the key has no value.
         """
-        options = ReadOptions(r=r, timeout=timeout)
+        options = ReadArgs(r=r, timeout=timeout)
         return await self._driver.run(conditional.time_left(self._calls, key, options))
 
     async def modify(
@@ -236,7 +236,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This is not a lock: during node failures or network partitions, two calls can succeed and
         create siblings. The existing expiry is kept unless `ttl` is given.
         """
-        options = WriteOptions(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
         value: T = await self._driver.run(
             writing.modify(self._calls, key, fn, default, options, merge)
         )
@@ -277,7 +277,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         `progress` is called periodically with the number of completed keys.
         """
-        options = ReadOptions(r, pr, sloppy, timeout)
+        options = ReadArgs(r, pr, sloppy, timeout)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
@@ -297,7 +297,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Store many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = WriteOptions(w, pw, sloppy, durable, ttl, timeout)
+        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
@@ -313,7 +313,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = WriteOptions(w=w, durable=durable, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, timeout=timeout)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
@@ -403,7 +403,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         Do not await this call. See `Bucket.range` for the options and guarantees.
         """
         span = span_of(start, stop, prefix, after, reverse)
-        return AsyncRange(self, self._calls.range(span, limit, ReadOptions(r=r, timeout=timeout)))
+        return AsyncRange(self, self._calls.range(span, limit, ReadArgs(r=r, timeout=timeout)))
 
     @overload
     def bucket(

@@ -17,7 +17,7 @@ from typing import Generic, TypeVar
 
 from dynamo.client.calls import operations
 from dynamo.client.calls.batch import BatchFlow, Flow, batch, deferred
-from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.results import Results, Written
 from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto
@@ -49,7 +49,7 @@ class BatchBase(Generic[T]):
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a put. If a key is changed more than once, only the last change is sent."""
-        options = WriteOptions(w=w, durable=durable, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, ttl=ttl, timeout=timeout)
         self._add(key, partial(operations.put, self._view._calls, key, value, context, options))
 
     def delete(
@@ -62,7 +62,7 @@ class BatchBase(Generic[T]):
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a delete."""
-        options = WriteOptions(w=w, durable=durable, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, timeout=timeout)
         self._add(key, partial(operations.delete, self._view._calls, key, context, options))
 
     def _add(self, key: Key, begin: Callable[[], Flow[Written]]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Hashable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
-from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.changes import (
     Block,
     Change,
@@ -47,7 +47,7 @@ class _Wire:
         calls = view._calls
         check_codec(calls)
         calls.full_key(key)  # reject an invalid key or ttl when the handle is created
-        calls.put_params(WriteOptions(ttl=ttl))
+        calls.put_params(WriteArgs(ttl=ttl))
         self._view = view  # unlike its call context, a view can be pickled
         self._ttl = ttl
         self._key = key

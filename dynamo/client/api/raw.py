@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dynamo.client.api.blocking import Bucket
 from dynamo.client.calls import operations
 from dynamo.client.calls.batch import Flow, stream
-from dynamo.client.calls.call_context import ReadOptions, WriteOptions
+from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
@@ -96,7 +96,7 @@ class Raw:
     ) -> None:
         self._calls = client._calls
         self._driver = client._driver
-        self._write = WriteOptions(w=w, durable=durable)
+        self._write = WriteArgs(w=w, durable=durable)
         self._params = self._calls.put_params(self._write)
 
     # --- all keys -----------------------------------------------------------------------------
@@ -127,7 +127,7 @@ class Raw:
 
     def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[StoredKey]:
         """Read a key. `weight_bytes` is the caller's memory, counted towards the batch's limit."""
-        op = self._calls.get_op(full, self._calls.deadline_ms(), ReadOptions(r))
+        op = self._calls.get_op(full, self._calls.deadline_ms(), ReadArgs(r))
         op.size += weight_bytes
         yield op
         return StoredKey.of(response_of(op))

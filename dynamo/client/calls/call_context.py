@@ -28,7 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.values.dvv import Context as Versions
 
 
-class ReadOptions(msgspec.Struct, frozen=True, gc=False):
+class ReadArgs(msgspec.Struct, frozen=True, gc=False):
     """The unvalidated options of one read. None selects the bucket's default."""
 
     r: Level | None = None
@@ -37,7 +37,7 @@ class ReadOptions(msgspec.Struct, frozen=True, gc=False):
     timeout: Seconds | None = None
 
 
-class WriteOptions(msgspec.Struct, frozen=True, gc=False):
+class WriteArgs(msgspec.Struct, frozen=True, gc=False):
     """The unvalidated options of one write. None selects the bucket's default."""
 
     w: Level | None = None
@@ -48,7 +48,7 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False):
     timeout: Seconds | None = None
 
 
-DEFAULT_READ, DEFAULT_WRITE = ReadOptions(), WriteOptions()
+DEFAULT_READ, DEFAULT_WRITE = ReadArgs(), WriteArgs()
 
 
 class CallClock(Protocol):
@@ -205,7 +205,7 @@ class CallContext:
 
     # --- gets and puts ------------------------------------------------------------------------
 
-    def get_op(self, full: bytes, until: int, read: ReadOptions = DEFAULT_READ) -> Op:
+    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ) -> Op:
         """Build a get."""
         options, params = self.options, self._default_get
         if read.r is not None or read.pr is not None or read.sloppy is not None:
@@ -228,7 +228,7 @@ class CallContext:
         return Identical(siblings) if isinstance(values, Identical) else siblings
 
     def put_params(
-        self, write: WriteOptions = DEFAULT_WRITE, payload: bytes = b"", flags: int = 0
+        self, write: WriteArgs = DEFAULT_WRITE, payload: bytes = b"", flags: int = 0
     ) -> PutParams:
         """Validate the options of a write, and fill in the bucket's defaults."""
         options = self.options
@@ -269,7 +269,7 @@ class CallContext:
         """Start a scan of all full keys that begin with `match`, whatever their bucket."""
 
         def get(full: bytes, count: int | None) -> Op:
-            return self.get_op(full, self.deadline_ms(), ReadOptions(r if count is None else count))
+            return self.get_op(full, self.deadline_ms(), ReadArgs(r if count is None else count))
 
         return ScanWalk(
             match,
@@ -282,7 +282,7 @@ class CallContext:
             partial=partial,
         )
 
-    def range(self, span: m.Span, limit: int | None, read: ReadOptions) -> RangeWalk:
+    def range(self, span: m.Span, limit: int | None, read: ReadArgs) -> RangeWalk:
         """Start a range read of this group."""
         if not self.group_prefix:
             raise WrongType(

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.call_context import CallContext, WriteOptions
+from dynamo.client.calls.call_context import CallContext, WriteArgs
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context_cache import logical_time
@@ -205,9 +205,7 @@ def update(
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
             return  # none of the elements to remove is present
     payload = msgspec.msgpack.encode([kind, changes])
-    op = calls.put_op(
-        full, until, calls.put_params(WriteOptions(ttl=ttl), payload, m.UPDATE), context
-    )
+    op = calls.put_op(full, until, calls.put_params(WriteArgs(ttl=ttl), payload, m.UPDATE), context)
     # A node that is still applying a large batch looks unresponsive. Sending the batch to the
     # other replicas would keep all of them busy at once.
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries

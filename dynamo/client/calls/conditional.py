@@ -20,7 +20,7 @@ from msgspec import structs
 
 from dynamo.client.calls import writing
 from dynamo.client.calls.batch import Flow, Key
-from dynamo.client.calls.call_context import CallContext, ReadOptions, WriteOptions
+from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.overwrite import is_last_round, next_round
 from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
@@ -55,7 +55,7 @@ class Target(NamedTuple):
     until: int
 
 
-def add(calls: CallContext, key: Key, value: Any, options: WriteOptions) -> Flow[bool]:
+def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bool]:
     """Store a value if the key has none."""
     payload, contexts = calls.coder.encode(key, value), calls.context_cache()
     target = Target(
@@ -104,7 +104,7 @@ def _matches(read: m.GetOk, etag: str) -> bool:
     return etag == etag_of(read.context, [stamp_ms / 1000 for stamp_ms, *_ in read.values])
 
 
-def touch(calls: CallContext, key: Key, options: WriteOptions) -> Flow[bool]:
+def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
     """Write the current value again with a new expiry. A single value is not decoded."""
     params = calls.put_params(options, flags=m.NO_TTL if options.ttl is None else 0)
     target = Target(calls.full_key(key), params, calls.deadline_ms(options.timeout))
@@ -145,7 +145,7 @@ def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: byte
         )
 
 
-def time_left(calls: CallContext, key: Key, options: ReadOptions) -> Flow[float | None]:
+def time_left(calls: CallContext, key: Key, options: ReadArgs) -> Flow[float | None]:
     """Return the seconds until a key expires, or None if it never does."""
     full = calls.full_key(key)
     op = calls.get_op(full, calls.deadline_ms(options.timeout), options)

@@ -28,7 +28,7 @@ from dynamo.client.calls.batch import (
     deferred,
     failing,
 )
-from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadOptions, WriteOptions
+from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Entry, Written, expiry_of
@@ -51,7 +51,7 @@ def get(
     calls: CallContext,
     key: Key,
     default: Any,
-    options: ReadOptions = DEFAULT_READ,
+    options: ReadArgs = DEFAULT_READ,
     merge: Merge | None = None,
 ) -> Flow[Any]:
     """Read a key's value, merging its siblings."""
@@ -118,7 +118,7 @@ def contains(calls: CallContext, key: Key) -> Flow[bool]:
     return bool(response_of(op).values)
 
 
-def read(calls: CallContext, key: Key, options: ReadOptions = DEFAULT_READ) -> Flow[Entry[Any]]:
+def read(calls: CallContext, key: Key, options: ReadArgs = DEFAULT_READ) -> Flow[Entry[Any]]:
     """Read a key's entry. Invalid arguments raise before the flow starts."""
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(options.timeout), options)
     return _read(calls, key, op)
@@ -166,7 +166,7 @@ def put(
     key: Key,
     value: Any,
     context: Context | Auto | None,
-    options: WriteOptions,
+    options: WriteArgs,
     if_match: conditional.Match | None = None,
 ) -> Flow[Written]:
     """Store a value."""
@@ -181,7 +181,7 @@ def delete(
     calls: CallContext,
     key: Key,
     context: Context | Auto | None,
-    options: WriteOptions,
+    options: WriteArgs,
     if_match: conditional.Match | None = None,
 ) -> Flow[Written]:
     """Delete a key."""
@@ -197,7 +197,7 @@ def put_keeping_expiry(
     key: Key,
     value: Any,
     context: Context | Auto,
-    options: WriteOptions,
+    options: WriteArgs,
     etag: str | None = None,
 ) -> Flow[Written]:
     """A put that keeps the key's expiry, for callers that cannot use `modify` or `resolve`."""
@@ -228,7 +228,7 @@ def _batch(
 def get_many(
     calls: CallContext,
     keys: Iterable[Key],
-    options: ReadOptions,
+    options: ReadArgs,
     merge: Merge | None = None,
     raise_on_error: bool = False,
     progress: Progress | None = None,
@@ -244,7 +244,7 @@ def put_many(
     calls: CallContext,
     items: Mapping[Key, Any],
     context: Context | Auto | None,
-    options: WriteOptions,
+    options: WriteArgs,
     raise_on_error: bool = False,
     progress: Progress | None = None,
 ) -> BatchFlow:
@@ -278,7 +278,7 @@ def put_many(
 def delete_many(
     calls: CallContext,
     keys: Iterable[Key],
-    options: WriteOptions,
+    options: WriteArgs,
     raise_on_error: bool = False,
     progress: Progress | None = None,
 ) -> BatchFlow:

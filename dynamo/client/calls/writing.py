@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls.batch import MISSING, Flow
-from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteOptions
+from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
 from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Written
@@ -150,7 +150,7 @@ def resolve(
 ) -> Flow[Written]:
     """Replace the siblings of a conflict, keeping their `expiry` unless there is a `ttl`."""
     params = with_expiry(
-        calls.put_params(WriteOptions(ttl=ttl), calls.coder.encode(key, value)), expiry
+        calls.put_params(WriteArgs(ttl=ttl), calls.coder.encode(key, value)), expiry
     )
     return put(calls, key, calls.full_key(key), value, context, params, calls.deadline_ms())
 
@@ -283,7 +283,7 @@ def modify(
     key: Key,
     change: Callable[[Any], Any],
     default: Any,
-    options: WriteOptions = DEFAULT_WRITE,
+    options: WriteArgs = DEFAULT_WRITE,
     merge: Merge | None = None,
 ) -> Flow[Any]:
     """Apply `change` to the current value and store the result, retrying on concurrent writes."""

@@ -23,7 +23,7 @@ from collections.abc import Callable, Generator
 from itertools import islice
 
 from dynamo.client.calls.batch import Flow, stream
-from dynamo.client.calls.call_context import CallContext, ReadOptions
+from dynamo.client.calls.call_context import CallContext, ReadArgs
 from dynamo.client.calls.freshness import at_least
 from dynamo.client.calls.ranges import affordable, span_of
 from dynamo.client.calls.scan import ScannedKey
@@ -73,7 +73,7 @@ class Watcher:
         self.from_now = False  # deliver nothing until the initial state is read; also set it first
         self._calls = calls
         self._topic = topic
-        self._read_options = ReadOptions(r)
+        self._read_options = ReadArgs(r)
         self._retry_ms = retry_ms
         self._busy = busy
         self._is_group = groups.is_prefix(topic)

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadOptions, ValueCoder
+from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs, ValueCoder
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.merge import union
 from dynamo.client.options import Options
@@ -14,7 +14,7 @@ from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.sim.cluster.world import World
 
-STRICT_READ = ReadOptions(r="quorum", pr="quorum", sloppy=False)
+STRICT_READ = ReadArgs(r="quorum", pr="quorum", sloppy=False)
 
 
 class WorldClock:
@@ -66,5 +66,5 @@ class SimulatedCalls(CallContext):
 class StrictReadCalls(SimulatedCalls):
     """Reads with a strict quorum, whatever the options for writes."""
 
-    def get_op(self, full: bytes, until: int, read: ReadOptions = DEFAULT_READ) -> Op:
+    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ) -> Op:
         return super().get_op(full, until, STRICT_READ)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.call_context import WriteOptions
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.results import etag_of
 from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.causality.context import AUTO
@@ -151,9 +151,9 @@ def race(client: SimClient) -> Lane:
 def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
     calls = call.calls
     if call.verb == "add":
-        return conditional.add(calls, key, [], WriteOptions())
+        return conditional.add(calls, key, [], WriteArgs())
     if call.verb == "touch":
-        return conditional.touch(calls, key, WriteOptions(ttl=LONG_TTL_MS / 1000))
+        return conditional.touch(calls, key, WriteArgs(ttl=LONG_TTL_MS / 1000))
     payload, flags = (CODEC, 0) if call.verb == "put" else (b"", m.DELETE)
     params = calls.put_params(payload=payload, flags=flags)
     return conditional.replace(calls, key, etag, AUTO, params, None)
