@@ -23,15 +23,20 @@ SERVES = """
 import json, subprocess, sys, dynamo
 with dynamo.local(nodes=3, durability="memory") as ring, ring.client() as kv:
     kv["user:42"] = {"visits": 1}
+    try:
+        kv.put("other", 1, context=kv.read("user:42").context)
+        sys.exit("the context of another key was accepted")
+    except dynamo.BadContext:
+        pass
     watch = kv.group("ada").watch()
     assert watch.poll(0.1) is None
     kv.group("ada")[1] = "one"
     assert watch.poll(30).value == next(kv.group("ada").range()).value == "one"
-    told = subprocess.run(
+    status = subprocess.run(
         [sys.executable, "-m", "dynamo", "status", "--json", "--url", ring.url],
         capture_output=True, text=True,
     ).stdout
-    print(json.dumps([kv["user:42"], [node["build"] for node in json.loads(told)["nodes"]]]))
+    print(json.dumps([kv["user:42"], [node["build"] for node in json.loads(status)["nodes"]]]))
 """
 
 
@@ -52,21 +57,42 @@ def test_what_is_to_be_compiled_is_there() -> None:
     assert [name for name in sorted(compiled_modules()) if not (ROOT / name).is_file()] == []
 
 
+def reused_exception_names(source: str) -> list[str]:
+    """Return the names that a function binds both in `except ... as` and in another way."""
+    reused = []
+    for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.FunctionDef):
+            nodes = list(ast.walk(function))
+            bound = {x.id for x in nodes if isinstance(x, ast.Name) and type(x.ctx) is ast.Store}
+            bound |= {x.arg for x in nodes if isinstance(x, ast.arg)}
+            caught = {x.name for x in nodes if isinstance(x, ast.ExceptHandler)}
+            reused += [f"{function.name}: {name}" for name in sorted(bound & caught)]
+    return reused
+
+
+def test_no_exception_shares_its_name_with_another_variable() -> None:
+    """mypy accepts that, but compiled code raises TypeError when it catches the exception."""
+    sources = [(ROOT / name).read_text("utf-8") for name in sorted(compiled_modules())]
+    assert [name for source in sources for name in reused_exception_names(source)] == []
+    example = "def f():\n  e = ''\n  try: pass\n  except OSError as e: pass"
+    assert reused_exception_names(example) == ["f: e"]
+
+
 def test_no_class_outside_inherits_from_a_compiled_one() -> None:
     """mypyc refuses that, and only when the module is imported. The simulator runs the sources."""
     files = {ROOT / name for name in compiled_modules()}
-    compiled = {made.name for path in files for made in classes(path)}
-    heirs = [
-        f"{path.relative_to(ROOT)}: {made.name}({ast.unparse(base)})"
+    compiled = {cls.name for path in files for cls in classes(path)}
+    subclasses = [
+        f"{path.relative_to(ROOT)}: {cls.name}({ast.unparse(base)})"
         for path in sorted((ROOT / "dynamo").rglob("*.py"))
         if path not in files and path.relative_to(ROOT).parts[1] not in ("sim", "testing")
-        for made in classes(path)
-        for base in made.bases
+        for cls in classes(path)
+        for base in cls.bases
         if ast.unparse(base).rpartition(".")[2] in compiled - {x.name for x in classes(path)}
         # `uvicorn.Server`, for example, is not our `Server`.
         if f"\nimport {ast.unparse(base).partition('.')[0]}\n" not in path.read_text("utf-8")
     ]
-    assert heirs == []
+    assert subclasses == []
 
 
 @pytest.fixture(scope="module")
@@ -82,12 +108,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("pyproject.toml", "setup.cfg", "README.md"):
         shutil.copy(ROOT / name, work)
     command = "-m pip wheel --no-build-isolation --no-deps -w wheels ."
-    made = subprocess.run(
+    build = subprocess.run(
         [sys.executable, *command.split()],
         cwd=work, env=os.environ | {"DYNAMO_COMPILED": "1", "CFLAGS": "-O0"},
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     )  # fmt: skip
-    assert made.returncode == 0, made.stdout[-5_000:]
+    assert build.returncode == 0, build.stdout[-5_000:]
     (wheel,) = (work / "wheels").iterdir()
     with zipfile.ZipFile(wheel) as packed:
         packed.extractall(work / "site")

@@ -212,8 +212,8 @@ class Writes:
         if flags & DURABLE and self._store.durability == "memory":
             raise Rejected(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.has_free_space():
-            if error := self._store.directory_error():
-                raise Rejected(NOT_READY, f"{self._me} cannot write, because {error}")
+            if reason := self._store.directory_error():
+                raise Rejected(NOT_READY, f"{self._me} cannot write, because {reason}")
             raise Rejected(
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
