@@ -106,7 +106,7 @@ def test_set_with_an_unhashable_element_raises_codec_error() -> None:
     """Only a client in another language could write such an element."""
     kv = FakeClient()
     element = dynamo.client.calls.changes.PLAIN.encode("", {"a": 1})
-    kv.set("odd")._requests.put([[[], ADD, element]])
+    kv.set("odd")._wire.put([[[], ADD, element]])
     with pytest.raises(dynamo.CodecError, match="not hashable"):
         _ = kv.set("odd").value
 
