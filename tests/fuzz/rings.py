@@ -13,6 +13,7 @@ import msgspec
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -132,10 +133,9 @@ def answer(seed: bytes, sequences: int) -> bool:
     rng = random.Random(seed)
     session, now = Engine(("10.0.0.1:7001",), rng), 1_000
     for i in range(sequences):
-        tail = (0, 0, m.SLOPPY, 0, b"v")
         ops = [
-            Op(m.Put, b"\x07defaultk%d" % i, now + 300, tail),
-            Op(m.Get, b"\x07defaultk%d" % i, now + 300, tail[:3]),
+            Op(m.Put, b"\x07defaultk%d" % i, now + 300, PutParams(flags=m.SLOPPY, payload=b"v")),
+            Op(m.Get, b"\x07defaultk%d" % i, now + 300, GetParams(flags=m.SLOPPY)),
         ]
         for op in ops:
             session.submit(now, op)

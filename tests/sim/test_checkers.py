@@ -11,6 +11,7 @@ import pytest
 
 from dynamo.client.errors import BadContext, QuorumTimeout
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, HINTS, IDS, META, OBJECTS, RING
 from dynamo.core.cluster import ring
@@ -377,14 +378,14 @@ class Asker:
         self.world.run_until(self.world.now_ms + 2_000)
 
     def _warm_up(self) -> None:
-        op = Op(m.Get, KEY, self.world.now_ms + 200, (1, 0, m.SLOPPY))
+        op = Op(m.Get, KEY, self.world.now_ms + 200, GetParams(1, 0, m.SLOPPY))
         self.client.submit(op, lambda op: None)
         self.world.attend(self.client)
 
-    def fails(self, kind: int = m.Get, tail: tuple = (0, 0, m.SLOPPY), error=None) -> list[str]:
+    def fails(self, kind: int = m.Get, params=None, error=None) -> list[str]:
         """Submit a failed request and return the invariants that it violates."""
         now_ms = self.world.now_ms
-        op = Op(kind, KEY, now_ms + 900, tail, tries=self.tries)
+        op = Op(kind, KEY, now_ms + 900, params or GetParams(flags=m.SLOPPY), tries=self.tries)
         op.started_ms, op.done = now_ms, True
         op.error = error or QuorumTimeout("too few")
         before = len(self.world.oracle.violations)
@@ -422,7 +423,7 @@ def test_sloppy_put_must_succeed_with_one_replica_and_a_fallback(bench: Bench) -
     assert asker.fails(m.Put, (0, 0, 0, 0, b"")) == [], "a strict put may fail"
     assert asker.fails(m.Put, (0, 2, m.SLOPPY, 0, b"")) == [], "a put with pw=2 may fail"
     assert asker.fails() == [], "a read needs two replicas, and only one is up"
-    assert asker.fails(tail=(1, 0, m.SLOPPY)) == ["I13"]
+    assert asker.fails(params=GetParams(1, 0, m.SLOPPY)) == ["I13"]
 
 
 def test_failure_is_allowed_with_too_few_attempts_to_skip_down_nodes(bench: Bench) -> None:
@@ -450,7 +451,7 @@ def test_symmetric_partition_excuses_only_requests_that_need_the_other_side(benc
     bench.world.note_change()
     asker.later()
     assert asker.fails() == ["I13"]
-    assert asker.fails(tail=(3, 0, 0)) == []
+    assert asker.fails(params=GetParams(3, 0, 0)) == []
 
 
 # --- Checks at rest, and others -------------------------------------------------------------------

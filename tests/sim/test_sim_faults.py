@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, Params, PutParams
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -69,8 +70,8 @@ class Ring:
     def run(self, ms: int) -> None:
         self.world.run_until(self.world.now_ms + ms)
 
-    def ask(self, kind: int, tail: tuple[Any, ...], node: str, key: bytes, ms: int = 200) -> Op:
-        op = Op(kind, key, self.world.now_ms + ms, tail, tries=1, pin=node)
+    def ask(self, kind: int, params: Params, node: str, key: bytes, ms: int = 200) -> Op:
+        op = Op(kind, key, self.world.now_ms + ms, params, tries=1, pin=node)
         op.mode = m.BLIND
         self.client.submit(op, lambda op: None)
         self.world.uids[op.put_id] = "v"
@@ -79,10 +80,10 @@ class Ring:
         return op
 
     def put(self, node: str = "n1", key: bytes = KEY, size: int = 1, flags: int = 0) -> Op:
-        return self.ask(m.Put, (0, 0, m.SLOPPY | flags, 0, bytes(size)), node, key)
+        return self.ask(m.Put, PutParams(0, 0, m.SLOPPY | flags, 0, bytes(size)), node, key)
 
     def get(self, node: str = "n1", r: int = m.ALL) -> Op:
-        return self.ask(m.Get, (r, 0, 0), node, KEY)
+        return self.ask(m.Get, GetParams(r, 0, 0), node, KEY)
 
     def play(self, kind: str, host: str = "n1", for_ms: int = 50, **more: Any) -> Nemesis:
         """Inject one fault now."""
@@ -502,7 +503,10 @@ def test_full_disk_rejects_puts_but_allows_reads_and_deletes() -> None:
     assert refused.response is None
     assert not refused.maybe_applied
     assert cluster.get("n1").response is not None
-    assert cluster.ask(m.Put, (0, 0, m.SLOPPY | m.DELETE, 0, b""), "n1", KEY).response is not None
+    assert (
+        cluster.ask(m.Put, PutParams(0, 0, m.SLOPPY | m.DELETE, 0, b""), "n1", KEY).response
+        is not None
+    )
     cluster.run(800)
     assert cluster.put("n1").response is not None
 

@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.params import NO_PARAMS, PARAMS_OF, Params
+from dynamo.client.protocol.params import NO_PARAMS, Params
 from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -114,7 +114,7 @@ class Op:
         kind: type[Message],
         key: bytes,
         deadline_ms: int,
-        params: Params | tuple[Any, ...] = NO_PARAMS,
+        params: Params = NO_PARAMS,
         mode: int = m.CAUSAL,
         context: bytes = b"",
         tries: int = 3,
@@ -124,8 +124,6 @@ class Op:
         self.key = key
         self.deadline_ms = deadline_ms
         self.params: Any = params
-        if type(params) is tuple:  # as programs of earlier releases pass them
-            self.params = PARAMS_OF[kind](*params) if params else NO_PARAMS
         self.mode = mode
         self.context = context
         self.tries = tries

@@ -93,13 +93,3 @@ class WaitParams(Params, frozen=True):
 
 
 NO_PARAMS = Params()
-PARAMS_OF: dict[type[m.Message], type[Params]] = {
-    m.Get: GetParams,
-    m.Put: PutParams,
-    m.Ring: RingParams,
-    m.Status: StatusParams,
-    m.Scan: ScanParams,
-    m.Range: RangeParams,
-    m.Change: ChangeParams,
-    m.Wait: WaitParams,
-}
