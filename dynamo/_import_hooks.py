@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
 
-# A `__getattr__` stops CPython from caching the lookups in a module, which for these three would
-# add 4% to the work of a put. Their old names, copied from the table, are defined in advance.
+# A `__getattr__` stops CPython from caching the lookups in a module, and every request makes many
+# in these three. Their old names, copied from the table, are defined in advance.
 HOT_MODULES: dict[str, dict[str, str]] = {
     "dynamo.core.base.messages": {},
     "dynamo.core.cluster.ring": {
@@ -66,7 +66,7 @@ class _Package(ModuleType):
     """A package that makes the old names of each of its modules available.
 
     The import system assigns each loaded module to an attribute of its parent. This is the one step
-    that source, compiled and frozen modules have in common.
+    that source and compiled modules have in common.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -80,11 +80,10 @@ class _Package(ModuleType):
                 setattr(value, child, module)
         elif value.__name__ in HOT_MODULES:
             aliases = HOT_MODULES[value.__name__].items()
-            # A compiled module can be assigned before its body has run, and again afterwards.
-            names.update({old: names[new] for old, new in aliases if new in names})
+            names.update({old: names[new] for old, new in aliases})
         else:
             names.setdefault("__getattr__", partial(_moved_name, value.__name__))
 
     def __reduce__(self) -> Any:
-        """Pickle by name, as cloudpickle and dill do for ordinary modules."""
+        """Pickle by name, as cloudpickle does for ordinary modules."""
         return import_module, (self.__name__,)

@@ -16,11 +16,15 @@ from typing import Any
 @cache
 def table() -> dict[str, dict[str, str]]:
     """Return the sections `modules` and `names`. Each maps an old path to the current one."""
-    return tomllib.loads(files("dynamo._compat").joinpath("moved.toml").read_text("utf-8"))
+    try:
+        return tomllib.loads(files("dynamo._compat").joinpath("moved.toml").read_text("utf-8"))
+    except FileNotFoundError:
+        # A bundler may omit data files. Any `hasattr` on a module ends up here, and must not raise.
+        return {"modules": {}, "names": {}}
 
 
 def find_name(module: str, name: str) -> Any:
-    """Return the successor of a name that `module` no longer defines, or raise AttributeError."""
+    """Return the successor of an old name of `module`, or raise AttributeError."""
     path = table()["names"].get(f"{module}.{name}")
     if path is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -124,6 +124,14 @@ def test_unknown_name_is_an_attribute_error(name):
         _ = import_module(name).nothing
 
 
+def test_lookups_fail_normally_in_an_install_without_the_table(monkeypatch, tmp_path):
+    monkeypatch.setattr(moved, "files", lambda package: tmp_path)
+    monkeypatch.setattr(moved, "table", moved.table.__wrapped__)
+    assert not hasattr(import_module("dynamo.core.node"), "nothing")
+    with pytest.raises(ModuleNotFoundError):
+        import_module("dynamo.nothing")
+
+
 def test_a_package_is_pickled_by_name():
     assert pickle.loads(pickle.dumps(dynamo)) is dynamo
 
