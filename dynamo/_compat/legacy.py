@@ -150,3 +150,11 @@ def answer_alone(requests: Any, client: Any, asked: messages.Get, skey: bytes) -
     """Serve a direct read. `requests` is a node, or anything else with its `serving` component."""
     served: bool = requests.serving.serve_direct_read(client, asked, skey)
     return served
+
+
+def words(key: str | bytes, bucket: str | None) -> str:
+    """Format a key and bucket as command-line arguments."""
+    from dynamo.admin import suggest
+
+    word = suggest.shell_word(suggest.key(key))
+    return f"{word} -b {suggest.shell_word(bucket)}" if bucket else word

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.suggest import shell_word
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Level, Shell, command
 from dynamo.client.formatting import (
@@ -190,9 +189,3 @@ def resolution_commands(key: SortKey, bucket: str | None) -> str:
         f"Write another: {suggest.command('resolve', word, value='VALUE', bucket=bucket)}\n"
         f"See why:       {suggest.command('explain', word, bucket=bucket)}"
     )
-
-
-def key_arguments(key: str | bytes, bucket: str | None) -> str:
-    """Format a key and bucket as command-line arguments."""
-    word = shell_word(suggest.key(key))
-    return f"{word} -b {shell_word(bucket)}" if bucket else word

@@ -164,7 +164,7 @@ class Preview:
                     for name in left:
                         at_risk.setdefault(name, {})[partition] = None
         return [
-            f"if {name} fails during the change, {_counted(len(partition_ids))} will have "
+            f"if {name} fails during the change, {count_text(len(partition_ids))} will have "
             f"fewer replicas than the quorum of {needed}"
             for name, partition_ids in sorted(
                 at_risk.items(), key=lambda item: (-len(item[1]), item[0])
@@ -198,7 +198,7 @@ class Preview:
                 removed |= {n: None for n in now if self._is_gone(n) and not self._is_abandoned(n)}
         if not count:
             return []
-        text = f"{_counted(count)} {_have(count)} too few reachable replicas to move, and "
+        text = f"{count_text(count)} {_have(count)} too few reachable replicas to move, and "
         if not removed:
             return [text + "will wait until the nodes that are down return"]
         name = min(removed)
@@ -221,13 +221,13 @@ class Preview:
         for name, count in sorted(gains.items()):
             if self._state(name) != UP:
                 warnings.append(
-                    f"{name} is {self._state(name)}: {_counted(count)} assigned to it will have to "
+                    f"{name} is {self._state(name)}: {count_text(count)} assigned to it will have to "
                     "wait"
                 )
         for number, progress in task_progress(self._cluster).items():
             if progress.state == "running" and progress.unfinished and self._decision.goals:
                 warnings.append(
-                    f"{task_id(number)} still has {_counted(len(progress.unfinished))} to move, "
+                    f"{task_id(number)} still has {count_text(len(progress.unfinished))} to move, "
                     "which will be replanned"
                 )
         if self._decision.moves and not self._sample.partitions:
@@ -273,11 +273,11 @@ class Preview:
         parts = []
         if every:
             parts.append(
-                f"{_counted(every)} {_have(every)} no other replica: all keys there are lost"
+                f"{count_text(every)} {_have(every)} no other replica: all keys there are lost"
             )
         if some:
             parts.append(
-                f"{_counted(some)} {_have(some)} too few replicas left: writes there that only "
+                f"{count_text(some)} {_have(some)} too few replicas left: writes there that only "
                 f"{who} had acknowledged are lost"
             )
         return "; ".join(parts)
@@ -294,7 +294,7 @@ def _shortened(sentences: list[str]) -> list[str]:
     return sentences[:SHOWN_MAX] + [f"and {rest} more like these"] * (rest > 0)
 
 
-def _counted(count: int) -> str:
+def count_text(count: int) -> str:
     return "1 partition" if count == 1 else f"{count:,} partitions"
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
+from dynamo.core.admin.preview import count_text
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import goals
@@ -123,7 +124,7 @@ class RingView:
         if progress.state != "running":
             return []
         return [
-            f"{self._cluster.name} must first sync {_counted(count)} with {name}, which is down; "
+            f"{self._cluster.name} must first sync {count_text(count)} with {name}, which is down; "
             f"to abandon that node's replicas: dynamo cluster remove {name} --force"
             for name, count in self._missed(progress.unfinished).items()
         ]
@@ -151,11 +152,11 @@ class RingView:
                     if self._cluster.has_departed(n) and not self._cluster.is_force_removed(n)
                 ]
         reasons = [
-            f"{name} is {self._state(name)}: {_counted(count)} waiting for it"
+            f"{name} is {self._state(name)}: {count_text(count)} waiting for it"
             for name, count in sorted(silent.items())
         ]
         if few:
-            text = f"too few current replicas are responding for {_counted(few)}"
+            text = f"too few current replicas are responding for {count_text(few)}"
             if gone:  # removed nodes do not count even if they return
                 text += (
                     f"; to abandon the missing replicas: dynamo cluster remove {min(gone)} --force"
@@ -177,10 +178,6 @@ class RingView:
         voters = [name for name in current if not self._cluster.is_force_removed(name)]
         usable = [n for n in voters if not self._cluster.has_departed(n) and self._state(n) != DOWN]
         return len(usable) < replicas_needed(self._config, current, self._cluster.is_force_removed)
-
-
-def _counted(count: int) -> str:
-    return "1 partition" if count == 1 else f"{count:,} partitions"
 
 
 def _sentence(entry: tuple[str, ...]) -> str:

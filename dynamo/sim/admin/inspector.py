@@ -16,8 +16,8 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values.records import CHECKSUM_BYTES
-from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
 
 NAME = "operator"

@@ -32,9 +32,9 @@ from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import replicas_needed
 from dynamo.sim.admin.inspector import inspector_of
-from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
+from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame, across
 
 TIMEOUT_MS = 600

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dynamo.core.base import groups
+from dynamo.sim.hardware.machine import NEVER_MS
 
 OPEN, OK, FAIL, INFO = "open", "ok", "fail", "info"
-NEVER_MS = 1 << 60
 
 Seen = int  # a set of writes of one key, as bits
 

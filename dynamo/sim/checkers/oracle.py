@@ -73,7 +73,6 @@ from dynamo.core.base.messages import UNREAD
 from dynamo.sim.checkers.history import (
     FAIL,
     INFO,
-    NEVER_MS,
     OK,
     OPEN,
     KeyHistory,
@@ -82,6 +81,7 @@ from dynamo.sim.checkers.history import (
     Write,
     bits_of,
 )
+from dynamo.sim.hardware.machine import NEVER_MS
 
 __all__ = [
     "FAIL",

@@ -30,11 +30,12 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
-from dynamo.sim.checkers.history import FAIL, INFO, NEVER_MS, OK, Write
+from dynamo.sim.checkers.history import FAIL, INFO, OK, Write
 from dynamo.sim.checkers.history import Seen as Bits
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict
 from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
 
 __all__ = [

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from dynamo.core.values.dvv import ACTOR_BYTES
-from dynamo.sim.checkers.history import INFO, NEVER_MS, OK, OPEN, Write
+from dynamo.sim.checkers.history import INFO, OK, OPEN, Write
 from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.machine import NEVER_MS
 
 _ACTOR = re.compile(rf"\b[0-9a-f]{{{2 * ACTOR_BYTES}}}\b")
 _ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
