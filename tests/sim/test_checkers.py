@@ -11,7 +11,7 @@ import pytest
 
 from dynamo.client.errors import BadContext, QuorumTimeout
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.params import GetParams
+from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, HINTS, IDS, META, OBJECTS, RING
 from dynamo.core.cluster import ring
@@ -397,7 +397,7 @@ class Asker:
         return self
 
 
-PUT = (0, 0, m.SLOPPY, 0, b"")
+PUT = PutParams(0, 0, m.SLOPPY, 0, b"")
 
 
 def test_failure_on_a_healthy_ring_is_reported(bench: Bench) -> None:
@@ -420,8 +420,8 @@ def test_sloppy_put_must_succeed_with_one_replica_and_a_fallback(bench: Bench) -
         bench.world.kill(name)
     asker.later()
     assert asker.fails(m.Put, PUT) == ["I13"], "one replica and a fallback are enough"
-    assert asker.fails(m.Put, (0, 0, 0, 0, b"")) == [], "a strict put may fail"
-    assert asker.fails(m.Put, (0, 2, m.SLOPPY, 0, b"")) == [], "a put with pw=2 may fail"
+    assert asker.fails(m.Put, PutParams(0, 0, 0, 0, b"")) == [], "a strict put may fail"
+    assert asker.fails(m.Put, PutParams(0, 2, m.SLOPPY, 0, b"")) == [], "a put with pw=2 may fail"
     assert asker.fails() == [], "a read needs two replicas, and only one is up"
     assert asker.fails(params=GetParams(1, 0, m.SLOPPY)) == ["I13"]
 

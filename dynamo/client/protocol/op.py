@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.params import NO_PARAMS, Params
+from dynamo.client.protocol.params import NO_PARAMS, Params, PutParams
 from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -132,9 +132,9 @@ class Op:
         # A non-idempotent update goes only to the node at `pinned_address` once it may have been
         # applied (T4). Callers reset this for idempotent updates.
         self.at_most_once = False
-        if kind is m.Put:
-            self.size += len(context) + len(self.params.payload)
-            self.at_most_once = self.params.flags & m.UPDATE != 0
+        if type(params) is PutParams:
+            self.size += len(context) + len(params.payload)
+            self.at_most_once = params.flags & m.UPDATE != 0
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary

@@ -221,8 +221,8 @@ class Preview:
         for name, count in sorted(gains.items()):
             if self._state(name) != UP:
                 warnings.append(
-                    f"{name} is {self._state(name)}: {count_text(count)} assigned to it will have to "
-                    "wait"
+                    f"{name} is {self._state(name)}: {count_text(count)} assigned to it will have "
+                    "to wait"
                 )
         for number, progress in task_progress(self._cluster).items():
             if progress.state == "running" and progress.unfinished and self._decision.goals:
