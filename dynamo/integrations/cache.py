@@ -17,7 +17,7 @@ from dynamo.client.calls.results import Results
 from dynamo.client.causality.callers import request
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken
-from dynamo.integrations.connections import Location, Store
+from dynamo.integrations.connections import ClientOptions, Location, Store
 
 BUCKET = "cache"
 KEY_BYTES_MAX = 512  # longer keys are hashed
@@ -29,10 +29,10 @@ Ttl = float | None  # seconds; None never expires, and zero or less expires imme
 class Cache:
     """The keys of one bucket that start with `prefix`."""
 
-    def __init__(self, store: Store, prefix: str) -> None:
+    def __init__(self, store: Store, prefix: str, options: ClientOptions | None = None) -> None:
         if isinstance(store, Bucket) and cast(Coder, store._calls.coder).is_custom:
             raise ConfigurationError("a cache serializes its own values: remove the bucket's codec")
-        self._location = Location(store, BUCKET)
+        self._location = Location(store, BUCKET, options)
         self._prefix = prefix.encode()
         self._opened: tuple[int, Bucket[bytes]] | None = None  # with the process id
 

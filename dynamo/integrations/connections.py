@@ -1,57 +1,137 @@
 """Turns a configured URL or directory into a bucket, with one client per process and location.
 
 Django creates a session store for every request and a cache for every thread, so the adapters
-cannot own their clients.
+cannot own their clients. Adapters share a client unless their connection options differ.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import threading
-from typing import Any
-from urllib.parse import unquote, urlsplit
+from asyncio.proactor_events import BaseProactorEventLoop
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import unquote, urlsplit, urlunsplit
 
-from dynamo.client.api.blocking import Bucket, Client, connect
+from dynamo.client.api.aio import AsyncBucket, AsyncClient
+from dynamo.client.api.blocking import Bucket, Client
+from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
-from dynamo.client.options import DEFAULT_URL, Options, parse_url
+from dynamo.client.options import (
+    DEFAULT_URL,
+    PER_VIEW,
+    Options,
+    for_view,
+    parse_url,
+    resolve,
+    with_keywords,
+)
 from dynamo.client.origin import ForkCounter, after_atexit, reset_on_fork
+from dynamo.client.protocol.outage import FailFastDriver
 
+if TYPE_CHECKING:
+    from dynamo.embedded.ring import Ring
+
+V = TypeVar("V", bound=View[Any])
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
+ClientOptions = Mapping[str, Any]  # keywords of `connect`
+# The process id, because a forked worker must open an embedded ring to keep it running; the URL or
+# directory; and the connection options.
+_Key = tuple[int, str, frozenset[tuple[str, Any]]]
 
-# A directory takes no options, and its node has no replica to fail over to.
+# The default for a directory, whose node has no replica to fail over to.
 DIRECTORY_TIMEOUT_S = 10
 
 _lock = reset_on_fork(threading.RLock())
-# By process id too, because a forked worker must open an embedded ring to keep it running.
-_clients: dict[tuple[int, str], Client] = {}
+_clients: dict[_Key, Client] = {}
+_async_clients: dict[_Key, dict[asyncio.AbstractEventLoop, AsyncClient]] = {}
+_rings: dict[tuple[int, str], Ring] = {}
 
 
 class Location:
-    """A validated `Store`. It does not connect or start a node until `open` is called."""
+    """A validated `Store` with its options. Nothing connects or starts until it is opened."""
 
-    def __init__(self, store: Store, default_bucket: str) -> None:
+    def __init__(
+        self, store: Store, default_bucket: str, options: ClientOptions | None = None
+    ) -> None:
         self.bucket = default_bucket
         self._target: Bucket[Any] | str
         if isinstance(store, Bucket):
             self._target = store
             self.bucket = bucket_name(store.name, default_bucket)
-            return
-        if not isinstance(store, str | os.PathLike | None):
+        elif isinstance(store, str | os.PathLike | None):
+            self._target = target = os.fspath(store or os.environ.get("DYNAMO_URL") or DEFAULT_URL)
+            if _is_address(target):
+                parse_url(target)
+                if store:  # a bucket in DYNAMO_URL is meant for the application's own data
+                    self.bucket = unquote(urlsplit(target).path[1:]) or default_bucket
+        else:
             raise ConfigurationError(
                 f"expected a URL, a directory or a blocking client's bucket, not {store!r:.60}"
             )
-        self._target = target = os.fspath(store or os.environ.get("DYNAMO_URL") or DEFAULT_URL)
-        if _is_address(target):
-            parse_url(target)
-            if store:  # a bucket in DYNAMO_URL is meant for the application's own data
-                self.bucket = unquote(urlsplit(target).path[1:]) or default_bucket
+        given = {name: value for name, value in (options or {}).items() if value is not None}
+        with_keywords(Options(), given)
+        self.bucket = given.pop("bucket", self.bucket)
+        if isinstance(store, Bucket):
+            for_view(Options(), given)  # its connection options cannot be changed
+        self._view_options = {name: given.pop(name) for name in PER_VIEW if name in given}
+        self._connection_options = given
 
     def open(self) -> Bucket[Any]:
         """Return the bucket, connecting first if this process has not done so yet."""
-        client = _client(self._target) if isinstance(self._target, str) else self._target
-        return client if client.name == self.bucket else client.bucket(self.bucket)
+        if not isinstance(self._target, str):
+            return web_view(self._target, self.bucket, self._view_options)
+        key, is_new = self._key(self._target), False
+        if (client := _clients.get(key)) is None:
+            with _locked():
+                if (client := _clients.get(key)) is None:
+                    client = _clients[key] = self._connect(self._target, Client)
+                    is_new = True
+        if is_new and client._calls.options.wait_ms:
+            client._wait()  # only once, so that later calls can fail fast
+        return web_view(client, self.bucket, self._view_options)
+
+    async def open_async(self) -> AsyncBucket[Any] | Bucket[Any]:
+        """Like `open`, but with the running loop's asyncio client, if the location can have one."""
+        loop = asyncio.get_running_loop()
+        if not isinstance(self._target, str) or isinstance(loop, BaseProactorEventLoop):
+            return self.open()
+        key, is_new = self._key(self._target), False
+        if (client := _async_clients.get(key, {}).get(loop)) is None:
+            with _locked():
+                by_loop = _async_clients.setdefault(key, {})
+                # Test clients use a loop for each request. Its successor takes over the client.
+                closed = next((other for other in by_loop if other.is_closed()), None)
+                if closed is None:
+                    client, is_new = self._connect(self._target, AsyncClient), True
+                else:
+                    client = by_loop.pop(closed)
+                by_loop[loop] = client
+        if is_new and client._calls.options.wait_ms:
+            await client._wait()
+        return web_view(client, self.bucket, self._view_options)
+
+    def _key(self, target: str) -> _Key:
+        return os.getpid(), target, frozenset(self._connection_options.items())
+
+    def _connect(self, target: str, kind: type[Client | AsyncClient]) -> Any:
+        if _is_address(target):
+            return kind(resolve(target, os.environ, self._connection_options))
+        ring = _embedded(target)
+        connect = ring.client if kind is Client else ring.async_client
+        return connect(timeout=DIRECTORY_TIMEOUT_S, **self._connection_options)
+
+
+def web_view(client: V, bucket: str, options: ClientOptions) -> V:
+    """Return a view of a bucket that has these options and fails fast while the ring is down."""
+    view: V = client._with_options(options)
+    if view.name != bucket:
+        view = view._bucket(bucket, None, None, None)
+    view._driver = view._calls.driver = FailFastDriver(view._driver)
+    return view
 
 
 def bucket_name(given: str, default: str) -> str:
@@ -59,33 +139,57 @@ def bucket_name(given: str, default: str) -> str:
     return default if given == Options().bucket else given
 
 
+def joined(store: Any) -> Any:
+    """Turn several URLs or addresses of one ring into one URL. Other stores are left as they are.
+
+    They are given as a list, or as URLs separated by commas or semicolons, as for Redis.
+    """
+    if isinstance(store, str) and len(urls := re.split(r"\s*[;,]\s*(?=dynamo://)", store)) > 1:
+        store = urls
+    if not isinstance(store, list | tuple):
+        return store
+    if not all(isinstance(item, str) and _is_address(item) for item in store):
+        if len(store) == 1:
+            return store[0]
+        raise ConfigurationError(f"expected a list of URLs or of host:port, not {store!r:.60}")
+    urls = [item if "://" in item else f"dynamo://{item}" for item in store]
+    seeds = ",".join(seed for url in urls for seed in parse_url(url).seeds)
+    parts = [urlsplit(url) for url in urls]
+    paths, queries = {x.path for x in parts} - {"", "/"}, {x.query for x in parts} - {""}
+    if len(paths) > 1 or len(queries) > 1:
+        raise ConfigurationError(f"the URLs {urls} have different buckets or options")
+    return urlunsplit(("dynamo", seeds, "".join(paths), "".join(queries), "")) if urls else None
+
+
 def _is_address(target: str) -> bool:
     """Mistyped URLs count, so that they raise an error instead of creating a directory."""
     return "://" in target or re.match(r"[^/]*:", target) is not None
 
 
-def _client(target: str) -> Client:
-    key = os.getpid(), target
-    if key not in _clients:
-        ForkCounter.notice()  # noticing a fork resets the lock, so do it before taking the lock
-        with _lock:
-            if key not in _clients:
-                _clients[key] = connect(target) if _is_address(target) else _embedded(target)
-    return _clients[key]
+def _locked() -> Any:
+    ForkCounter.notice()  # noticing a fork resets the lock, so do it before taking the lock
+    return _lock
 
 
-def _embedded(path: str) -> Client:
+def _embedded(path: str) -> Ring:
     from dynamo.embedded.layout import resolve_path
     from dynamo.embedded.ring import local
 
-    exists = (resolve_path(path) / "ring.json").exists()
-    return local(nodes=None if exists else 1, path=path).client(timeout=DIRECTORY_TIMEOUT_S)
+    key = os.getpid(), path
+    if key not in _rings:
+        exists = (resolve_path(path) / "ring.json").exists()
+        _rings[key] = local(nodes=None if exists else 1, path=path)
+    return _rings[key]
 
 
 def close_all() -> None:
     """Close the clients that `Location` has opened. This runs at process exit."""
     while _clients:
         _clients.popitem()[1].close()
+    while _async_clients:
+        for client in _async_clients.popitem()[1].values():
+            client._driver.close()
+    _rings.clear()
 
 
 after_atexit(close_all)

@@ -45,6 +45,7 @@ from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
 from dynamo.client.protocol.metrics import RESPONSE_BITS, ClientMetrics
 from dynamo.client.protocol.op import CLIENT, PAUSE, RESPONSES, NodeState, Op
 from dynamo.client.protocol.other_rings import OtherRings
+from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
@@ -91,6 +92,7 @@ class Engine(RequestRouter):
         self._outbox = Outbox()
         self._discovery = RingDiscovery(seeds, via, self._outbox)
         self._nodes = self._discovery.nodes
+        self.outage = Outage(self._discovery)
         self._others = OtherRings([seed.address for seed in self._discovery.seeds], switch_ring)
         self._ops: dict[Op, None] = {}
         self._parked: dict[Op, None] = {}  # until the ring is known
@@ -125,6 +127,7 @@ class Engine(RequestRouter):
         self.queued_bytes += op.size
         self._retries.asked += 1
         if op.kind == PAUSE:
+            self.outage.start_check(now_ms, op)
             self._wheel.add(op, max(op.deadline_ms, now_ms))
         elif op.deadline_ms <= now_ms:
             self.end(now_ms, op, error=outcomes.late(op, now_ms))
@@ -287,6 +290,7 @@ class Engine(RequestRouter):
 
     def _responses(self, now_ms: int, node: NodeState, messages: list[Any], tag: bytes) -> None:
         node.on_response(now_ms)
+        self.outage.end()
         for message in messages:
             item = node.waiting.pop(message.req, None)
             if item is None:
@@ -453,11 +457,13 @@ class Engine(RequestRouter):
         if (node := self._nodes.get(address)) is not None:
             node.failed(now_ms)
             node.denied = True
+            self.outage.end()
 
     def reachable(self, now_ms: int, address: str) -> None:
         """Report an established connection, and send the operations waiting for it."""
         if (node := self._nodes.get(address)) is None:
             return
+        self.outage.end()
         if not node.connected():
             self._discovery.probe(now_ms, node)
         for op in list(node.blocked_ops):
@@ -517,7 +523,7 @@ class Engine(RequestRouter):
 
     def _wake(self, now_ms: int, op: Op) -> None:
         if op.kind == PAUSE:
-            self.end(now_ms, op)
+            self.end(now_ms, op, error=self.outage.result(op))
         elif op.kind is m.Wait:
             self.route(now_ms, op)
         elif now_ms >= op.deadline_ms:
@@ -564,6 +570,7 @@ class Engine(RequestRouter):
             op, now_ms, self.ring, nodes, self._discovery.responsive_seed(op.started_ms)
         )
         error = self._others.adapt_error(now_ms, op, why, self.ring_id.name, self._via)
+        self.outage.expired(now_ms, op, error)
         self.end(now_ms, op, error=error)
 
     def end(
