@@ -3,8 +3,9 @@
     django.sessions, flask, asgi    session adapters
     django.cache, flask_caching     cache adapters
     sessions, session_records       the session implementation, and its storage format
-    cache                           the cache implementation
+    cache, cache_errors             the cache implementation, and IGNORE_EXCEPTIONS
     connections                     one client per process and location
+    threads                         blocking calls from coroutines
 
 A framework is imported only when its adapter is used.
 """

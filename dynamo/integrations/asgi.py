@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
@@ -10,10 +9,12 @@ from typing import Any, Literal, Self, TypeVar
 
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Seconds, seconds_ms
-from dynamo.integrations.connections import Location, Store, bucket_name
+from dynamo.integrations.connections import Location, Store, bucket_name, web_view
 from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession
+from dynamo.integrations.threads import in_thread
 
 R = TypeVar("R")
 Scope = MutableMapping[str, Any]
@@ -82,7 +83,8 @@ class Session(SessionDict):
 class SessionMiddleware:
     """Provides `request.session`, stored in `store`: a bucket, a URL or a directory.
 
-    `store` defaults to DYNAMO_URL. The other options are those of Starlette's SessionMiddleware.
+    `store` defaults to DYNAMO_URL. The named options are those of Starlette's SessionMiddleware,
+    and any others are client options.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class SessionMiddleware:
         https_only: bool = False,
         domain: str | None = None,
         partitioned: bool = False,
+        **options: Any,
     ) -> None:
         if same_site.lower() not in ("lax", "strict", "none"):
             raise ConfigurationError(f"same_site must be lax, strict or none, not {same_site!r}")
@@ -106,10 +109,10 @@ class SessionMiddleware:
         self.app = app
         self._store: Location | AsyncBucket[Any]
         if isinstance(store, AsyncBucket):
-            name = bucket_name(store.name, BUCKET)
-            self._store = store if name == store.name else store.bucket(name)
+            name = options.pop("bucket", None) or bucket_name(store.name, BUCKET)
+            self._store = web_view(store, name, options)
         else:
-            self._store = Location(store, BUCKET)
+            self._store = Location(store, BUCKET, options)
         self._name = session_cookie
         self._lifetime = MAX_AGE if max_age is None else -(-seconds_ms("max_age", max_age) // 1000)
         self._expiry = "" if max_age is None else f"; Max-Age={self._lifetime}"
@@ -124,10 +127,12 @@ class SessionMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self.app(scope, receive, send)
             return
-        bucket = self._store.open() if isinstance(self._store, Location) else self._store
+        bucket = (
+            await self._store.open_async() if isinstance(self._store, Location) else self._store
+        )
         key = _cookie(scope["headers"], self._name)
         stored = WebSession(bucket, key, json, lambda _: self._lifetime)
-        data = await self._run(stored, stored.load()) if stored.key else {}
+        data = await _run(bucket, stored.load()) if stored.key else {}
         scope["session"] = session = Session(data)
 
         async def send_with_cookie(message: Message) -> None:
@@ -137,16 +142,18 @@ class SessionMiddleware:
                     session.update(scope.get("session") or {})
                     session.cleared |= not session
                 headers = list(message.get("headers", ()))
-                await self._save(stored, session, headers)
+                await self._save(bucket, stored, session, headers)
                 message = {**message, "headers": headers}
             await send(message)
 
         await self.app(scope, receive, send_with_cookie)
 
-    async def _save(self, stored: WebSession, session: Session, headers: Headers) -> None:
+    async def _save(
+        self, bucket: View[Any], stored: WebSession, session: Session, headers: Headers
+    ) -> None:
         cookie = Cookie.KEEP
         if session.modified or stored.is_dirty(session):
-            cookie = await self._run(stored, stored.commit(session))
+            cookie = await _run(bucket, stored.commit(session))
         if cookie is not Cookie.KEEP:
             value = stored.key + self._expiry if cookie is Cookie.SET else "; Max-Age=0"
             headers.append((b"set-cookie", f"{self._name}={value}{self._attributes}".encode()))
@@ -154,10 +161,12 @@ class SessionMiddleware:
         if session.accessed or stored.live or cookie is not Cookie.KEEP:
             _vary_on_cookie(headers)
 
-    async def _run(self, stored: WebSession, flow: Flow[R]) -> R:
-        if isinstance(self._store, Location):
-            return await asyncio.to_thread(stored.run, flow)
-        return await self._store._driver.run(flow)
+
+async def _run(bucket: View[Any], flow: Flow[R]) -> R:
+    if isinstance(bucket, AsyncBucket):
+        return await bucket._driver.run(flow)
+    result: R = await in_thread(bucket._driver.run, flow)
+    return result
 
 
 def _cookie(headers: Headers, name: str) -> str | None:

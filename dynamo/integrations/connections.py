@@ -14,6 +14,7 @@ from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote, urlsplit, urlunsplit
+from weakref import WeakValueDictionary
 
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
 from dynamo.client.api.blocking import Bucket, Client
@@ -48,7 +49,7 @@ DIRECTORY_TIMEOUT_S = 10
 _lock = reset_on_fork(threading.RLock())
 _clients: dict[_Key, Client] = {}
 _async_clients: dict[_Key, dict[asyncio.AbstractEventLoop, AsyncClient]] = {}
-_rings: dict[tuple[int, str], Ring] = {}
+_rings: WeakValueDictionary[tuple[int, str], Ring] = WeakValueDictionary()  # kept by their clients
 
 
 class Location:
@@ -176,10 +177,10 @@ def _embedded(path: str) -> Ring:
     from dynamo.embedded.ring import local
 
     key = os.getpid(), path
-    if key not in _rings:
+    if (ring := _rings.get(key)) is None:
         exists = (resolve_path(path) / "ring.json").exists()
-        _rings[key] = local(nodes=None if exists else 1, path=path)
-    return _rings[key]
+        ring = _rings[key] = local(nodes=None if exists else 1, path=path)
+    return ring
 
 
 def close_all() -> None:
@@ -189,7 +190,6 @@ def close_all() -> None:
     while _async_clients:
         for client in _async_clients.popitem()[1].values():
             client._driver.close()
-    _rings.clear()
 
 
 after_atexit(close_all)

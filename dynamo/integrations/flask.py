@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import warnings
 from typing import Any
 
 from flask import Flask, Request, Response
@@ -15,6 +17,15 @@ from flask.sessions import (
 from dynamo.integrations.connections import Location, Store
 from dynamo.integrations.sessions import BUCKET, Cookie, Serializer, SessionDict, WebSession
 
+# Settings that a reader of Flask-Session's or Flask-Caching's manual would expect to apply.
+IGNORED_SETTINGS = {
+    "SESSION_KEY_PREFIX": "give each application its own bucket",
+    "SESSION_SERIALIZATION_FORMAT": "set the interface's `serializer`",
+    "SESSION_ID_LENGTH": "ids have 160 random bits",
+    "SESSION_USE_SIGNER": "the cookie holds only a random id",
+    "DYNAMO_URL": "pass it to DynamoSessionInterface",
+}
+
 
 class DynamoSession(SecureCookieSession, SessionDict):
     """Flask's `session`, with the additional method `regenerate`."""
@@ -25,15 +36,22 @@ class DynamoSession(SecureCookieSession, SessionDict):
 class DynamoSessionInterface(SessionInterface):
     """Stores sessions in `store`: a bucket, a URL or a directory. The default is DYNAMO_URL.
 
-    Assign an instance to `app.session_interface`.
+    Assign an instance to `app.session_interface`. The keywords are client options.
     """
 
     serializer: Serializer = session_json_serializer
 
-    def __init__(self, store: Store = None) -> None:
-        self._location = Location(store, BUCKET)
+    def __init__(self, store: Store = None, **options: Any) -> None:
+        self._location = Location(store, BUCKET, options)
+        self._unchecked = dict(IGNORED_SETTINGS)  # until the first request
+        if store is not None or "DYNAMO_URL" in os.environ:
+            del self._unchecked["DYNAMO_URL"]
 
     def open_session(self, app: Flask, request: Request) -> DynamoSession:
+        unchecked, self._unchecked = self._unchecked, {}
+        for name, advice in unchecked.items():
+            if app.config.get(name):
+                warnings.warn(f"dynamo sessions ignore the setting {name}: {advice}", stacklevel=1)
         stored = WebSession(
             self._location.open(),
             request.cookies.get(self.get_cookie_name(app)),
@@ -49,6 +67,8 @@ class DynamoSessionInterface(SessionInterface):
             return  # this is the error response for a failed `open_session`
         if session.accessed:
             response.vary.add("Cookie")
+        if session and app.config.get("SESSION_PERMANENT") and "_permanent" not in session:
+            session.permanent = True
         stored = session.stored
         sliding = stored.live and self.should_set_cookie(app, session)
         refresh = sliding and stored.is_refresh_due(session)

@@ -6,10 +6,13 @@ Django's settings are global, so the checks run in a separate process.
 import asyncio
 import subprocess
 import sys
+import threading
 from datetime import timedelta
 
 import pytest
 
+from dynamo import ConnectionFailed
+from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support import ROOT
 
@@ -67,13 +70,48 @@ def check_expiry(kv: FakeClient) -> None:
     assert not session.exists(session.session_key)
 
 
+def check_options() -> None:
+    with Ring(nodes=1) as ring:
+        with override_settings(DYNAMO_URL=ring.client(), DYNAMO_SESSION_OPTIONS={"timeout": 5}):
+            ring.kill("n1")
+            began = ring.now
+            for _ in range(3):
+                with pytest.raises(ConnectionFailed):
+                    SessionStore("a" * 40).load()
+        assert 5 <= ring.now - began < 5.1
+
+
+def check_async_methods_use_the_right_threads(kv: FakeClient) -> None:
+    from django.contrib.auth.models import User
+
+    cache, session, released = DynamoCache(kv, {}), SessionStore(), threading.Event()
+
+    async def main() -> None:
+        await cache.aset("users", User.objects.all())  # the query needs Django's connection
+        busy = asyncio.ensure_future(sync_to_async(released.wait)(30))
+        await asyncio.sleep(0)
+        await cache.aset("count", 1)
+        await session.acreate()
+        assert (await cache.aincr("count"), await session.aload()) == (2, {})
+        released.set()
+        assert await busy
+
+    with transaction.atomic():
+        User.objects.create(username="uncommitted")
+        async_to_sync(main)()
+    assert "uncommitted" in [user.username for user in cache.get("users")]
+
+
 if __name__ == "__main__":
     import django
+    from asgiref.sync import async_to_sync, sync_to_async
     from django.conf import settings
     from django.contrib.sessions.backends.base import UpdateError
     from django.core.management import call_command
-    from django.db import connections
+    from django.db import connections, transaction
+    from django.test import override_settings
 
+    from dynamo.integrations.django.cache import DynamoCache
     from dynamo.integrations.django.sessions import SessionStore
 
     settings.configure(
@@ -88,4 +126,6 @@ if __name__ == "__main__":
     call_command("migrate", verbosity=0)
     check_authentication(settings.DYNAMO_URL)
     check_expiry(settings.DYNAMO_URL)
+    check_options()
+    check_async_methods_use_the_right_threads(settings.DYNAMO_URL)
     connections.close_all()

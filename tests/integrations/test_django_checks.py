@@ -52,6 +52,24 @@ def test_an_ignored_bucket_is_reported(tmp_path, settings, url, warns):
     assert ("DYNAMO_SESSION_BUCKET" in output) == warns
 
 
+@pytest.mark.parametrize(
+    ("engine", "alias", "has_app", "warns"),
+    [
+        ("django.contrib.sessions.backends.cache", "lenient", True, True),
+        ("django.contrib.sessions.backends.cached_db", "lenient", True, True),
+        ("django.contrib.sessions.backends.cache", "lenient", False, True),
+        ("django.contrib.sessions.backends.cache", "default", True, False),
+        ("dynamo.integrations.django.sessions", "lenient", True, False),
+    ],
+)
+def test_sessions_in_a_cache_that_ignores_errors(tmp_path, engine, alias, has_app, warns):
+    cache = {"BACKEND": "dynamo.integrations.django.cache.DynamoCache"}
+    caches = {"default": cache, "lenient": cache | {"OPTIONS": {"IGNORE_EXCEPTIONS": True}}}
+    settings = f"CACHES = {caches}; SESSION_ENGINE = {engine!r}; SESSION_CACHE_ALIAS = {alias!r}"
+    settings += "" if has_app else "; INSTALLED_APPS = []"
+    assert run(tmp_path, settings, "manage.py", "check").count("dynamo.W002") == warns
+
+
 def test_without_the_app_the_warning_is_logged_at_startup(tmp_path):
     program = "from django.core.wsgi import get_wsgi_application; get_wsgi_application()"
     assert "dynamo.W001" in run(tmp_path, "INSTALLED_APPS = []", "-c", program, url=STAGING)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
@@ -10,16 +11,23 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
+from django.utils.module_loading import import_string
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.integrations.connections import Location
+from dynamo.integrations.cache_errors import OPTION
+from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.sessions import BUCKET, log
 
 APP = "dynamo.integrations.django"
+CACHE_ENGINES = [f"django.contrib.sessions.backends.{name}" for name in ("cache", "cached_db")]
 
 
 class CheckedStore:
     """The base class of the session stores to which these checks apply."""
+
+
+class CheckedCache:
+    """The base class of the cache backends to which these checks apply."""
 
 
 def check_session_bucket(**options: Any) -> list[checks.CheckMessage]:
@@ -30,10 +38,33 @@ def check_session_bucket(**options: Any) -> list[checks.CheckMessage]:
     return []
 
 
-def log_unless_installed() -> None:
-    """Log the warning in a project without the app, whose checks run before this is imported."""
+def check_session_cache(**options: Any) -> list[checks.CheckMessage]:
+    """Warn if sessions are stored in a cache that ignores failures."""
+    alias = settings.SESSION_CACHE_ALIAS
+    config = settings.CACHES.get(alias, {})
+    if not config.get("OPTIONS", {}).get(OPTION):
+        return []
+    try:
+        backend = import_string(config.get("BACKEND", ""))
+        bases = import_module(settings.SESSION_ENGINE).SessionStore.__mro__
+    except (ImportError, AttributeError):
+        return []  # Django reports these itself
+    if not issubclass(backend, CheckedCache) or all(
+        base.__module__ not in CACHE_ENGINES for base in bases
+    ):
+        return []
+    message = (
+        f"Sessions use the cache {alias!r}, which has {OPTION}. While the ring is unavailable, "
+        "users can be logged out, and a logout can fail without an error."
+    )
+    hint = f'Set SESSION_ENGINE = "{APP}.sessions", or set SESSION_CACHE_ALIAS to another cache.'
+    return [checks.Warning(message, hint=hint, id="dynamo.W002")]
+
+
+def log_unless_installed(check: Callable[[], list[checks.CheckMessage]] | None = None) -> None:
+    """Log a warning in a project without the app, whose checks run before this is imported."""
     if apps.ready and not apps.is_installed(APP):
-        for warning in _ignored_bucket():
+        for warning in (check or _ignored_bucket)():
             if not warning.is_silenced():
                 log.warning("%s", warning)
 
@@ -41,7 +72,7 @@ def log_unless_installed() -> None:
 def _ignored_bucket() -> list[checks.CheckMessage]:
     url = getattr(settings, "DYNAMO_URL", None) or os.environ.get("DYNAMO_URL")
     try:
-        bucket = Location(url, BUCKET).bucket
+        bucket = Location(joined(url), BUCKET).bucket
     except ConfigurationError:
         return []  # the first use of a session raises it
     if bucket == BUCKET or hasattr(settings, "DYNAMO_SESSION_BUCKET"):
@@ -59,3 +90,4 @@ def _ignored_bucket() -> list[checks.CheckMessage]:
 
 
 checks.register(check_session_bucket, checks.Tags.security)
+checks.register(check_session_cache, checks.Tags.security, checks.Tags.caches)

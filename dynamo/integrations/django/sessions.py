@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 
-from dynamo.integrations.connections import Location
+from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.django import checks
+from dynamo.integrations.django.async_methods import threaded
 from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, is_id
 
 checks.log_unless_installed()
 
 
 class SessionStore(checks.CheckedStore, SessionBase):
-    """Stores sessions at DYNAMO_URL, in the bucket DYNAMO_SESSION_BUCKET."""
+    """Stores sessions at DYNAMO_URL, in the bucket DYNAMO_SESSION_BUCKET.
+
+    DYNAMO_SESSION_OPTIONS holds client options.
+    """
 
     _session_key: str | None
 
@@ -24,8 +27,9 @@ class SessionStore(checks.CheckedStore, SessionBase):
         self._cleared = False
 
     def _open(self, key: str | None) -> WebSession:
-        location = Location(getattr(settings, "DYNAMO_URL", None), BUCKET)
-        location.bucket = getattr(settings, "DYNAMO_SESSION_BUCKET", BUCKET)
+        bucket = getattr(settings, "DYNAMO_SESSION_BUCKET", BUCKET)
+        options = {"bucket": bucket, **getattr(settings, "DYNAMO_SESSION_OPTIONS", {})}
+        location = Location(joined(getattr(settings, "DYNAMO_URL", None)), BUCKET, options)
         return WebSession(location.open(), key, self.serializer(), self._lifetime)
 
     def _current(self) -> WebSession:
@@ -99,8 +103,12 @@ class SessionStore(checks.CheckedStore, SessionBase):
                 return
         self.create()
 
-    async def acycle_key(self) -> None:
-        await sync_to_async(self.cycle_key)()
+    aload = threaded(load)
+    aexists = threaded(exists)
+    acreate = threaded(create)
+    asave = threaded(save)
+    adelete = threaded(delete)
+    acycle_key = threaded(cycle_key)
 
     @classmethod
     def clear_expired(cls) -> None:
