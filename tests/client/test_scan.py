@@ -341,6 +341,9 @@ class Walker:
         )  # fmt: skip
 
     def run(self, op: Op) -> None:
+        if op.kind is m.Wait:  # a timer, which expires at once
+            op.done = True
+            return
         hand = self.hand
         hand._req += 1
         head = (hand._req, 1_000)

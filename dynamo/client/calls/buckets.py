@@ -65,29 +65,33 @@ def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:
     report = msgspec.json.decode(response.body)
     if not response.done:
         raise ConfigurationError(f"bucket {calls.bucket!r}: {report['error']}")
-    yield from _wait_for_members(calls, _properties(report), op.ended_ms, until)
+    yield from _wait_for_members(calls, _properties(report), op.coordinator, until)
     return _properties(report)
 
 
 def _wait_for_members(
-    calls: CallContext, expected: Properties, now_ms: int, until: int
+    calls: CallContext, expected: Properties, source: str, until: int
 ) -> Flow[None]:
-    """Wait until every reachable member has the new properties."""
+    """Wait until the members have the new properties, except those that cannot receive them.
+
+    Those are the ones that do not respond, or that `source`, which made the change, reports down.
+    """
     ring = Op(m.Ring, b"", until, RingParams())
     yield ring
-    for name, *_ in ring.response.members if ring.response is not None else ():
-        while now_ms < until:
-            op = status_request(name, "buckets", min(until, now_ms + ROUND_MS))
-            yield op
-            now_ms = op.ended_ms
-            if (
-                op.response is None
-                or _properties(_bucket_fields(calls, op.response.body)) == expected
-            ):
-                break
-            pause = Op(PAUSE, b"", now_ms + PAUSE_MS)
-            yield pause
-            now_ms = pause.ended_ms
+    now_ms = ring.ended_ms
+    waiting = [name for name, *_ in ring.response.members] if ring.response is not None else []
+    while waiting and now_ms < until:
+        status = yield status_request(source, "status", min(until, now_ms + ROUND_MS))
+        report = msgspec.json.decode(status.response.body) if status.response else {}
+        now_ms, outdated = status.ended_ms, []
+        for name in waiting:
+            if report.get("peers", {}).get(name) != "down" and now_ms < until:
+                op = yield status_request(name, "buckets", min(until, now_ms + ROUND_MS))
+                now_ms = op.ended_ms
+                if op.response and _properties(_bucket_fields(calls, op.response.body)) != expected:
+                    outdated.append(name)
+        if waiting := outdated:
+            now_ms = (yield Op(PAUSE, b"", now_ms + PAUSE_MS)).ended_ms
 
 
 def _bucket_fields(calls: CallContext, body: bytes) -> dict[str, Any]:

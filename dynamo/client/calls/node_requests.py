@@ -25,6 +25,11 @@ def status_request(node: str, query: str, deadline_ms: int, actors: Iterable[byt
     return Relayable(m.Status, b"", deadline_ms, params, pin=node, tries=1)
 
 
+def is_to_avoided_node(op: Op) -> bool:
+    """Whether a request for one node is waiting for a node that the client has found to be down."""
+    return any(node is not None and node.avoided for node in (op.blocked_on, *op.asked))
+
+
 def report_of(op: Op) -> dict[str, Any] | None:
     """Return the report of a finished status request, or None if the node did not provide it.
 

@@ -21,8 +21,9 @@ A partial scan continues without unreachable replicas when it has to, and does n
 again. `missing` names them; keys that only they hold are omitted.
 
 The replicas' lists may differ. They are merged up to the position of the slowest, and all resume
-from there, so a replica that fails or returns does not affect earlier results. An unresponsive
-replica is skipped for a while unless it is needed.
+from there, so a replica that fails or returns does not affect earlier results. Every replica is
+asked, but once enough have listed a range, one that is down or late is not waited for (see
+`spare_requests`). It is then skipped for a while unless it is needed.
 
 `fetch` is a flow for `run_batch` that reads the next entries while listing ahead. Nothing is in
 flight between fetches, so a scan can pause indefinitely. Fetches grow from 16 to 2,048 keys,
@@ -36,15 +37,15 @@ from __future__ import annotations
 import binascii
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable
 from itertools import chain, islice
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
 
-from dynamo.client.calls.batch import Flow, batch
-from dynamo.client.calls.results import Results
+from dynamo.client.calls.batch import BatchFlow, Flow, batch
+from dynamo.client.calls.spare_requests import cancelling_spare
 from dynamo.client.errors import (
     AccessDenied,
     ConfigurationError,
@@ -98,6 +99,10 @@ class _Listing(NamedTuple):
     keys: list[bytes]
     upto: bytes
     stamp: int  # register epoch and replica count (see `ScanIs`); 0 if it does not count
+
+
+Listings = dict[tuple[int, str], _Listing]  # by partition and replica
+Flows = Iterable[tuple[Any, Flow[Any]]]
 
 
 class _CannotRelay(ConfigurationError):
@@ -249,15 +254,14 @@ class ScanWalk:
     def _list(self) -> Fetch:
         """List the next range, contacting skipped replicas too if necessary."""
         spots = self._next_positions()
-        results: Results = yield from batch(self._ask(spots), False, self._options)
-        heard = self._listings_of(results)
+        heard: Listings = {}
+        yield from self._run(self._ask(spots, heard), spots, heard)
         if not self._absorb(spots, heard):
             # A replica is missing. The first request had a short timeout; retry with the full one.
             spot = spots[0]
             silent = [name for name in self._asked(spot[0]) if (spot[0], name) not in heard]
-            again = [((spot[0], name), self._pages(name, spot, True)) for name in silent]
-            results = yield from batch(again, False, self._options)
-            heard.update(self._listings_of(results))
+            again = [((spot[0], name), self._pages(name, spot, heard, True)) for name in silent]
+            yield from self._run(again, spots[:1], heard)
             if not self._absorb(spots[:1], heard):
                 error = self._unavailable(spot[0], heard, self._needed(spot[0]))
                 if (yield from self._is_moving(spot[0], heard)):
@@ -267,10 +271,26 @@ class ScanWalk:
                     raise error
         self._grow()
 
+    def _run(self, flows: Flows, spots: list[Position], heard: Listings) -> BatchFlow:
+        """Run a batch that lists these positions into `heard`, without waiting for spare lists."""
+
+        def has_enough() -> bool:
+            return all(self._enough(partition, _of(partition, heard)) for partition, _ in spots)
+
+        flow = batch(flows, False, self._options)
+        results = yield from cancelling_spare(flow, m.Scan, has_enough)
+        for error in results.failed.values():
+            if isinstance(error, _CannotRelay):
+                raise ConfigurationError(*error.args)
+            # A single node may not have received a new access key yet.
+            if isinstance(error, AccessDenied) and spots and not results.found:
+                raise error
+        return results
+
     def _asked(self, partition: int) -> list[str]:
         return [name for name in self._owners(partition) if name not in self._gone]
 
-    def _skip_replicas(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _skip_replicas(self, partition: int, heard: Listings) -> bool:
         """In a partial scan, give up on the replicas that cannot list this partition.
 
         The ring has just been refreshed, so at least one node is reachable.
@@ -285,20 +305,14 @@ class ScanWalk:
                 self.missing.add(name)
         return True
 
-    def _is_moving(
-        self, partition: int, heard: dict[tuple[int, str], _Listing]
-    ) -> Generator[list[Op], list[Op], bool]:
+    def _is_moving(self, partition: int, heard: Listings) -> Generator[list[Op], list[Op], bool]:
         """Whether the partition is being rebalanced, so that a retry may succeed."""
         if self._tries >= MOVES_MAX:
             return False
         self._tries += 1
         before = self._owners(partition)
         yield from self._learn()
-        stamps = {
-            listings.stamp
-            for (other, _), listings in heard.items()
-            if other == partition and listings.stamp
-        }
+        stamps = {listing.stamp for listing in _of(partition, heard) if listing.stamp}
         return len(stamps) > 1 or self._owners(partition) != before
 
     def _next_positions(self) -> list[Position]:
@@ -307,15 +321,15 @@ class ScanWalk:
         beyond = range(partition + 1, min(partition + self._window, self._partitions))
         return [self._front, *((other, b"") for other in beyond)]
 
-    def _ask(self, spots: list[Position]) -> Iterator[tuple[Any, Flow[_Listing]]]:
+    def _ask(self, spots: list[Position], heard: Listings) -> Flows:
         """Yield the list requests for the replicas that are not being skipped."""
         for spot in spots:
             for name in self._asked(spot[0]):
                 if not self._left_out.get(name):
-                    yield (spot[0], name), self._pages(name, spot, False)
+                    yield (spot[0], name), self._pages(name, spot, heard, False)
 
-    def _pages(self, name: str, spot: Position, full_timeout: bool) -> Flow[_Listing]:
-        """List `pace` rows from one replica, page by page."""
+    def _pages(self, name: str, spot: Position, heard: Listings, full_timeout: bool) -> Flow[None]:
+        """List `pace` rows from one replica into `heard`, page by page."""
         partition, start = spot
         keys: list[bytes] = []
         upto, stamp, rows = start, -1, self._pace
@@ -324,9 +338,11 @@ class ScanWalk:
             yield op
             if op.response is None:
                 self._left_out[name] = LEFT_OUT
-                if upto == start:
-                    raise op.error or AssertionError("ended without a response or an error")
-                break
+                if upto != start:
+                    break
+                if op.error is not None:
+                    raise op.error
+                return  # it was cancelled
             self._left_out.pop(name, None)
             page: m.ScanIs = op.response
             if self._options.via and name not in (page.node, op.coordinator):
@@ -342,7 +358,7 @@ class ScanWalk:
             upto = page.upto
             if not upto:
                 break
-        return _Listing(keys, upto, max(stamp, 0))
+        heard[partition, name] = _Listing(keys, upto, max(stamp, 0))
 
     def _page_op(
         self, name: str, partition: int, start: bytes, rows: int, full_timeout: bool
@@ -370,23 +386,11 @@ class ScanWalk:
             storage_keys.append(storage_key)
         return storage_keys
 
-    def _listings_of(self, results: Results) -> dict[tuple[int, str], _Listing]:
-        """Extract the listings from the results of a batch."""
-        for error in results.failed.values():
-            if isinstance(error, _CannotRelay):
-                raise ConfigurationError(*error.args)
-            # A single node may not have received a new access key yet.
-            if isinstance(error, AccessDenied) and not results.found:
-                raise error
-        return {
-            where: listings for where, listings in results.found.items() if type(where) is tuple
-        }
-
-    def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _absorb(self, spots: list[Position], heard: Listings) -> bool:
         """Advance as far as enough replicas have listed. Returns False if there is no progress."""
         before, through = self._front, 0
         for partition, _ in spots:
-            lists = [listings for (other, _), listings in heard.items() if other == partition]
+            lists = _of(partition, heard)
             if not self._enough(partition, lists) and not self._are_left(partition, heard):
                 break
             # Stop at the slowest replica's position, since it has not listed anything beyond.
@@ -413,7 +417,7 @@ class ScanWalk:
             count >= self._needed(partition, stamp & 255) for stamp, count in counted.items()
         )
 
-    def _are_left(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _are_left(self, partition: int, heard: Listings) -> bool:
         """Whether these are all the listings available, and a partial scan accepts them."""
         if not self.missing:
             return False
@@ -433,9 +437,7 @@ class ScanWalk:
         self._pace = min(self._pace * PACE_GROWTH, PACE_MAX)
         self._left_out = {name: left - 1 for name, left in self._left_out.items() if left > 1}
 
-    def _unavailable(
-        self, partition: int, heard: dict[tuple[int, str], _Listing], needed: int
-    ) -> ScanUnavailable:
+    def _unavailable(self, partition: int, heard: Listings, needed: int) -> ScanUnavailable:
         reasons, counted = [], 0
         for name in self._owners(partition):
             listings = heard.get((partition, name))
@@ -467,9 +469,10 @@ class ScanWalk:
         spots = self._next_positions() if ahead else []
         began = self._clock()
         reads = ((storage_key, self._get_one(storage_key)) for storage_key in storage_keys)
-        results: Results = yield from batch(chain(self._ask(spots), reads), False, self._options)
+        heard: Listings = {}
+        results = yield from self._run(chain(self._ask(spots, heard), reads), spots, heard)
         if ahead:
-            self._absorb(spots, self._listings_of(results))
+            self._absorb(spots, heard)
         self._grow()
         size = 0
         for storage_key in storage_keys:
@@ -517,6 +520,10 @@ class ScanWalk:
         )
         stopped.__cause__ = error
         return stopped
+
+
+def _of(partition: int, heard: Listings) -> list[_Listing]:
+    return [listing for (other, _), listing in heard.items() if other == partition]
 
 
 # --- cursors ------------------------------------------------------------------------------------

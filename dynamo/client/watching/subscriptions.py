@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dynamo.client.calls.node_requests import is_to_avoided_node
 from dynamo.client.protocol.waits import Wait
 from dynamo.core.base import messages as m
 
@@ -46,7 +47,8 @@ class Subscriptions:
 
     def connecting(self, now_ms: int) -> bool:
         """Whether a subscription that is not live is expected to respond shortly."""
-        return any(not each.failures and each.live_until_ms <= now_ms for each in self._all)
+        new = [each.op for each in self._all if not each.failures and each.live_until_ms <= now_ms]
+        return any(op is None or not is_to_avoided_node(op) for op in new)
 
     def retries_ms(self) -> list[int]:
         """When each failed subscription is tried again."""
