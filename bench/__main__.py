@@ -12,7 +12,7 @@ from bench import arguments, listing
 from bench.common import machine
 from bench.compare import suite as compare
 from bench.faults import outage, overload, reunion
-from bench.load import quick, run, sweep
+from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
@@ -32,6 +32,7 @@ OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
+    "hot": hot_keys,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from bench.compare import suite as compare
 from bench.faults import outage, overload, reunion
+from bench.load import hot_keys
 from bench.load.measure import Setup
 from bench.micro import client_overhead, components
 from bench.peers import suite as peers
@@ -192,6 +193,10 @@ def parse(argv: list[str] | None) -> Namespace:
     command = partial(Command, parser.add_subparsers(dest="command", required=True))
     _load_commands(command)
     _fault_commands(command)
+    common = "--nodes --durability --processes --in-flight --size --seconds --repeats --timeout"
+    about = "compare write throughput on one key with that on separate keys"
+    add = command("hot", about, hot_keys.Config, f"{common} {OUTPUT}")
+    add("--only", str, f"measure only these writes: {', '.join(hot_keys.WRITES)}")
     add = command("micro", "time individual components", components.Config, "--only --json")
     add("--seconds", number(0.001, 10), "time per component")
     add("--save", bool, "save the result as the new baseline")

@@ -11,7 +11,7 @@ import pytest
 from bench import __main__ as command
 from bench.common.stores import STORES
 from bench.faults import timeline
-from bench.load import measure, sweep
+from bench.load import hot_keys, measure, sweep
 from dynamo.bench.results import plots
 from dynamo.bench.results.hdr import LEVELS
 from dynamo.bench.workloads import files as workloads
@@ -195,3 +195,38 @@ def test_scale_reads_back_a_directly_filled_ring(capsys: pytest.CaptureFixture[s
     (row,) = command.report_of(json.loads(capsys.readouterr().out)).tables[0].rows
     assert row[:2] == ["2", "300"]
     assert "0" not in row
+
+
+# --- Hot keys -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("hot", "good"),
+    [
+        ({}, True),
+        ({"per_s": 49}, False),
+        ({"errors": {"Overtaken": 1}}, False),
+        ({"miscount": 1}, False),
+    ],
+)
+def test_hot_key_goal_needs_half_the_throughput_without_errors(hot: dict, good: bool) -> None:
+    side = {"per_s": 100, "ok": 100, "errors": {}, "miscount": 0}
+    pair = {"separate": side, "hot": side | {"per_s": 50} | hot}
+    assert hot_keys.summary("put", [pair, pair])["good"] is good
+
+
+@pytest.mark.net
+def test_hot_key_suite_measures_each_write_on_both_sides(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    pytest.importorskip("django")
+    options = "--nodes 1 --processes 2 --in-flight 2 --seconds 0.1 --repeats 1 --timeout 10"
+    code = command.main(["hot", *options.split(), "--json"])
+    result = json.loads(capsys.readouterr().out)
+    assert code == (0 if result["good"] else 1)
+    assert [each["write"] for each in result["writes"]] == list(hot_keys.WRITES)
+    for each in result["writes"]:
+        assert each["separate"]["errors"] == {}
+        assert each["separate"]["miscount"] == 0
+        assert min(each["separate"]["ok"], each["hot"]["ok"]) > 0
+    assert len(command.report_of(result).verdicts) > 0
