@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from dynamo.admin.buckets import BucketInfo
     from dynamo.admin.client import AdminClient, connect
     from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+    from dynamo.admin.health.availability import AvailabilityReport, BucketAvailability
     from dynamo.admin.health.report import HealthFinding, HealthReport
     from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
     from dynamo.admin.progress import ProgressReport
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AdminClient",
+    "AvailabilityReport",
+    "BucketAvailability",
     "BucketInfo",
     "ChangePlan",
     "ChangeTask",
@@ -51,6 +54,7 @@ _MODULES = {
     "buckets": ("BucketInfo",),
     "client": ("AdminClient", "connect"),
     "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
+    "health.availability": ("AvailabilityReport", "BucketAvailability"),
     "health.report": ("HealthFinding", "HealthReport"),
     "operations": ("ChangePlan", "ChangeTask", "RepairResult"),
     "progress": ("ProgressReport",),

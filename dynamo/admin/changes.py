@@ -16,7 +16,6 @@ from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
-from dynamo.admin.survey import FIRST_ROUND_S
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import reports
 from dynamo.core.quorum import levels
@@ -73,17 +72,19 @@ def serving_nodes(
 def choose_contact(connection: AdminConnection) -> ContactNode:
     """Choose the first serving member that reaches a majority, or else any serving member.
 
-    Tries twice, the second time with a longer timeout.
+    Tries twice, the second time with a longer timeout and including nodes that are reported down.
     """
     nodes, longest = connection.nodes(), connection.query_timeout
     views: dict[str, reports.Members] = {}
-    for timeout in (min(FIRST_ROUND_S, longest), longest):
-        views = connection.transport.status(nodes, reports.MEMBERS, timeout)
+    down = connection.reported_down(nodes)
+    up = {name: address for name, address in nodes.items() if name not in down}
+    for asked, timeout in ((up, connection.first_timeout), (nodes, longest)):
+        views = connection.transport.status(asked, reports.MEMBERS, timeout)
         serving = serving_nodes(nodes, views)
         for contact in serving:
             if contact.members_up >= levels.quorum(len(nodes)):
                 return contact
-        if serving and timeout == longest:
+        if serving and asked is nodes:
             return serving[0]
     for view in views.values():
         if view.get("closed"):

@@ -7,12 +7,15 @@ from typing import Self
 
 from dynamo.admin.buckets import BucketInfo, bucket_info, list_buckets
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.health.availability import AvailabilityReport, predict_availability
+from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.report import HealthReport, await_health, health_report
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.operations import RingOperations
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.status import RingStatus, ring_status
 from dynamo.admin.survey import collect_survey
+from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import DEFAULT_URL, Seconds, as_seconds, seconds_ms
 
 
@@ -64,6 +67,17 @@ class AdminClient(RingOperations):
         with self._connection.suggestions():
             _, verdict = await_health(self._connection, wait_s, progress or ignore_progress)
         return health_report(verdict)
+
+    def availability(self, *without: str) -> AvailabilityReport:
+        """Predict the share of keys that could not be read or written if these nodes failed now.
+
+        Each argument is a node's name or "zone=NAME". Nodes that are already down count too.
+        Raises Refused for an unknown node or zone.
+        """
+        if not all(isinstance(item, str) for item in without):
+            raise ConfigurationError(f"pass each node or zone as a string, not {without!r}")
+        with self._connection.suggestions():
+            return predict_availability(self._connection, collect_basic(self._connection), without)
 
     def buckets(
         self, *, usage: bool = False, progress: ProgressCallback | None = None

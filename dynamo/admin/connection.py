@@ -7,14 +7,15 @@ quickly.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.client.errors import ClientClosed, ConnectionFailed, WrongRing
+from dynamo.client.errors import AccessDenied, ClientClosed, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
+from dynamo.core.quorum.levels import quorum
 from dynamo.net.addresses import Address
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 # The default timeout for node queries.
 QUERY_TIMEOUT_S = 2.0
+# The initial timeout. Only nodes that are not reported down are given longer.
+FIRST_ROUND_S = 0.4
 
 
 class Topology(NamedTuple):
@@ -103,6 +106,11 @@ class AdminConnection:
         """The timeout for node queries, in seconds."""
         return self.timeout if self.timeout is not None else QUERY_TIMEOUT_S
 
+    @property
+    def first_timeout(self) -> float:
+        """The timeout for a first attempt, and for nodes that are reported down, in seconds."""
+        return min(FIRST_ROUND_S, self.query_timeout)
+
     def ring(self) -> Topology:
         """Fetch the ring from the first seed that responds.
 
@@ -172,9 +180,33 @@ class AdminConnection:
         """All members, as any node of the URL knows them."""
         return self.ring().nodes
 
-    def query(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
-        """Send a status query to all members, and return the responses that arrive in time."""
-        return self.transport.status(self.nodes(), what, self.query_timeout)
+    def reported_down(self, nodes: Mapping[str, Address]) -> set[str]:
+        """The members that the first node to respond considers down, if it reaches a majority.
+
+        The result is empty if the access key may not read the membership.
+        """
+        members: list[reports.Member] = []
+        first = {x: nodes[x] for x in self.transport.ring(nodes, self.first_timeout) if x in nodes}
+        with suppress(AccessDenied):
+            views = self.transport.status(first, reports.MEMBERS, self.first_timeout)
+            members = next((view.get("members", []) for view in views.values()), [])
+        down = {x["node"] for x in members if x["node"] in nodes and x["state"] == "down"}
+        return down if len(nodes) - len(down) >= quorum(len(nodes)) else set()
+
+    def query(
+        self, what: reports.Query[reports.Reply], nodes: Mapping[str, Address] | None = None
+    ) -> dict[str, reports.Reply]:
+        """Send a status query to all members, and return the responses that arrive in time.
+
+        Nodes that are reported down get a short timeout. Pass `nodes` if the members are known.
+        """
+        nodes = nodes or self.nodes()
+        down = self.reported_down(nodes)
+        up = {name: address for name, address in nodes.items() if name not in down}
+        replies = self.transport.status(up, what, self.query_timeout)
+        return replies | self.transport.status(
+            {x: nodes[x] for x in down}, what, self.first_timeout
+        )
 
     def _locate(self, silent: bool = False) -> bool:
         """Let a subclass choose `url` if there is none, and return whether it did.

@@ -34,7 +34,8 @@ def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]
         address: KeyHolder(name, _parse_address(address))
         for name, (_, address) in survey.set_aside.items()
     }
-    seeds = connection.seeds()
+    silent = [survey.ring.nodes[name] for name in survey.silent]
+    seeds = {text: seed for text, seed in connection.seeds().items() if seed not in silent}
     statuses = connection.transport.status(seeds, reports.STATUS, connection.query_timeout)
     for address, status in statuses.items():
         if status.get("set_aside") and not status.get("duplicate_of"):

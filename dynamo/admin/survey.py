@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
+from dynamo.admin.connection import FIRST_ROUND_S as FIRST_ROUND_S
 from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports
@@ -22,8 +23,6 @@ from dynamo.core.version import FIRST_VERSION
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
 
-# The initial timeout. Only nodes that are not reported down are given longer.
-FIRST_ROUND_S = 0.4
 STATES = ("up", "suspect", "down")
 
 # The finding and fix for a node whose data is missing.
@@ -271,7 +270,7 @@ def collect_survey(connection: AdminConnection) -> Survey:
     ring = ring._replace(
         nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
     )
-    first = min(FIRST_ROUND_S, connection.query_timeout)
+    first = connection.first_timeout
     survey = _with_replies(connection, Survey(ring, {}), ring.nodes, first)
     late = {
         name: ring.nodes[name]
@@ -313,7 +312,7 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
         host, _, port = text.rpartition(":")
         return Address(host, int(port))
 
-    wait_s = min(FIRST_ROUND_S, connection.query_timeout)
+    wait_s = connection.first_timeout
     ring, replies = survey.ring, survey.replies
     others = {str(ring.nodes[n]): x for n, x in replies.items() if x.get("duplicate_of")}
     if others:

@@ -58,9 +58,7 @@ def hot_keys(
 ) -> tuple[dict[bytes, float], dict[str, str]]:
     """Return requests per second by full key, highest first, and why any node is left out."""
     nodes = connection.nodes()
-    replies = connection.transport.status(
-        nodes, reports.HOT.about(match.hex()), connection.query_timeout
-    )
+    replies = connection.query(reports.HOT.about(match.hex()), nodes)
     missing = {n: TOO_OLD if n in replies else SILENT for n in nodes if not replies.get(n)}
     if len(missing) == len(nodes):
         raise Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
@@ -83,6 +81,7 @@ def _pages(
     cursors = {
         partition: partition_range(partition)[0].hex() for partition in range(ring.partitions)
     }
+    down = connection.reported_down(ring.nodes)  # asked only if no other replica is usable
     skipped: dict[str, str] = {}
     unsynced: set[tuple[str, int]] = set()
     failures: Counter[str] = Counter()
@@ -95,6 +94,7 @@ def _pages(
             if not usable:
                 why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
                 raise Unhealthy(f"partition {partition} cannot be read: {why}")
+            usable = [name for name in usable if name not in down] or usable
             work[usable[partition % len(usable)]].append(cursor)
         queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
         replies = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)

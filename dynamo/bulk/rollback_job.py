@@ -62,10 +62,11 @@ def open_rollback(
 ) -> Iterator[RollbackJob]:
     """Prepare a rollback. `on_unreachable` receives the nodes that do not respond, if any."""
     ring = connection.ring()
+    short = dict.fromkeys(connection.reported_down(ring.nodes), connection.first_timeout)
     unreachable = [
         name
         for name, address in ring.nodes.items()
-        if not connection.transport.ring({name: address}, connection.query_timeout)
+        if not connection.transport.ring({name: address}, short.get(name, connection.query_timeout))
     ]
     if unreachable:
         on_unreachable(unreachable)

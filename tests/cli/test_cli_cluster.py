@@ -154,7 +154,7 @@ def test_changes_prefer_a_node_that_reaches_a_majority(
     def slow(nodes: dict[str, Any], what: str, timeout: float) -> dict[str, Any]:
         rounds.append(timeout)
         reply = status(nodes, what, timeout)
-        return reply if len(rounds) > 1 else {"n1": reply["n1"]}
+        return reply if timeout > rounds[0] else {"n1": reply["n1"]}
 
     monkeypatch.setattr(ring, "_members", as_seen)
     alone = {"n1", "n2"}
@@ -166,7 +166,7 @@ def test_changes_prefer_a_node_that_reaches_a_majority(
     monkeypatch.setattr(ring, "status", slow)
     command_text(capsys, "cluster", "leave", "n4")
     assert ring.done[-1][0] == "n2", "the others have time to answer"
-    assert rounds[0] < rounds[1]
+    assert rounds[0] < rounds[-1]
 
 
 def test_refused_change_prints_reason_and_next_command_and_exits_8(

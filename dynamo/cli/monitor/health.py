@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from dataclasses import asdict
 
 import click
 
+from dynamo.admin.health.availability import AvailabilityReport, predict_availability
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import HEALTHY
 from dynamo.admin.health.report import await_health
@@ -15,7 +17,7 @@ from dynamo.admin.status import status_json
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.monitor.status import LEVEL_STYLES, print_verdict
-from dynamo.client.formatting import escaped
+from dynamo.client.formatting import escaped, join_words, key_json, key_text
 
 WATCH_S = 1.0
 PRINT_EVERY_S = 5.0
@@ -26,29 +28,64 @@ PRINT_EVERY_S = 5.0
     dynamo health                      exit code 0: healthy, 5: not
     dynamo health --wait 30s           wait up to 30 s for a healthy ring
     dynamo health --watch              print a line on every change
+    dynamo health --without zone=a     which keys would fail without that zone
     """
 )
 @click.option("--wait", type=DURATION, metavar="TIME", help="Wait up to TIME for a healthy ring.")
 @click.option("--watch", is_flag=True, help="Print every change in health until Ctrl-C.")
-def health(shell: Shell, wait: float | None, watch: bool) -> int:
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NODE|zone=Z",
+    help="Predict the effect of losing a node or zone. Repeatable.",
+)
+def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ...]) -> int:
     """Check that all nodes are up, connected, synced since startup, and have no pending hints.
 
     Also checks that no partition is moving and that all nodes agree on the ring state. Exits with 0
     if the ring is healthy, 5 if it is not, and 3 if no node is reachable.
+
+    With --without, it shows the share of keys that could not be read or written if those nodes
+    failed now, in addition to any that are down, and exits with 5 only if there are such keys.
     """
+    if watch and without:
+        raise click.UsageError("--watch cannot be used with --without")
     if watch and (wait is not None or shell.json):
         raise click.UsageError("--watch cannot be used with --wait or --json")
     if watch:
         _watch(shell)
     inputs, result = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
+    is_healthy = result.level == HEALTHY
+    report = predict_availability(shell.connection, inputs, without) if without else None
     if shell.json:
-        shell.emit(
-            {"healthy": result.level == HEALTHY}
-            | status_json(inputs.survey, inputs.membership, result)
-        )
-    else:
+        status = {"healthy": is_healthy} | status_json(inputs.survey, inputs.membership, result)
+        shell.emit(status if report is None else status | {"availability": _as_json(report)})
+    elif report is None:
         print_verdict(shell, result, result.fix)
-    return exits.OK if result.level == HEALTHY else exits.UNHEALTHY
+    else:
+        _print_availability(shell, report)
+    return exits.OK if (is_healthy if report is None else report.ok) else exits.UNHEALTHY
+
+
+def _as_json(report: AvailabilityReport) -> dict[str, object]:
+    buckets = [asdict(x) | {"bucket": x.bucket and key_json(x.bucket)} for x in report.buckets]
+    return {"ok": report.ok, "without": report.without, "down": report.down, "buckets": buckets}
+
+
+def _print_availability(shell: Shell, report: AvailabilityReport) -> None:
+    down = f" (already down: {join_words(report.down)})" if report.down else ""
+    effect = "all keys stay readable and writable" if report.ok else "some keys are unavailable"
+    shell.print(f"Without {join_words(report.without)}{down}, {effect}.")
+    rows = [
+        (
+            "(ring default)" if each.bucket is None else key_text(each.bucket),
+            each.r,
+            each.w,
+            *(f"{100 * share:.3g} %" for share in (each.unreadable, each.unwritable)),
+        )
+        for each in report.buckets
+    ]
+    shell.print(show.table(["BUCKET", ">R", ">W", ">READS FAIL", ">WRITES FAIL"], rows))
 
 
 def _reason_printer(shell: Shell) -> ProgressCallback:

@@ -1,0 +1,104 @@
+"""Predict the share of keys that could not be read or written if some nodes failed now.
+
+A read of a key that was written before the failure needs R of its replicas. A write needs any W
+nodes, because fallback nodes store hints. Keys are assumed to be spread evenly over the partitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from dynamo.admin.buckets import bucket_info
+from dynamo.admin.changes import check_member
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Refused, Unhealthy
+from dynamo.admin.health.findings import CheckInput
+from dynamo.admin.survey import Survey, query_responding
+from dynamo.client.formatting import join_words
+from dynamo.client.options import level
+from dynamo.core.base import reports
+from dynamo.core.quorum.levels import resolve_level
+
+ZONE = "zone="
+
+
+@dataclass(frozen=True)
+class BucketAvailability:
+    """The shares of a bucket's keys, from 0 to 1, that cannot be read at `r` or written at `w`.
+
+    `bucket` is None for the ring's default levels, which apply to buckets that set none.
+    """
+
+    bucket: str | bytes | None
+    r: int
+    w: int
+    unreadable: float
+    unwritable: float
+
+
+@dataclass(frozen=True)
+class AvailabilityReport:
+    """The effect of losing the nodes `without`, in addition to those that are `down` already.
+
+    `buckets` has the ring's default levels first, and then each bucket that sets `r` or `w`.
+    """
+
+    without: tuple[str, ...]
+    down: tuple[str, ...]
+    buckets: tuple[BucketAvailability, ...]
+
+    @property
+    def ok(self) -> bool:
+        """Whether every key would remain readable and writable."""
+        return not any(each.unreadable or each.unwritable for each in self.buckets)
+
+    def __bool__(self) -> bool:
+        return self.ok
+
+
+def predict_availability(
+    connection: AdminConnection, inputs: CheckInput, without: Iterable[str]
+) -> AvailabilityReport:
+    """`without` has node names and "zone=NAME" items. Raises Refused for an unknown one."""
+    survey = inputs.survey
+    failed = {name for item in without for name in _selected_nodes(inputs, item)}
+    reply = next(iter(query_responding(connection, survey, reports.BUCKETS).values()), None)
+    if reply is None:
+        raise Unhealthy("no node returned the bucket properties")
+    buckets = [_availability(survey, failed, None, None, None)]
+    for bucket in map(bucket_info, reply.get("buckets", ())):
+        r, w = bucket.properties.r, bucket.properties.w
+        if r or w:
+            buckets.append(_availability(survey, failed, bucket.name, r, w))
+    names = tuple(name for name in survey.ring.nodes if name in failed)
+    return AvailabilityReport(names, tuple(survey.unavailable), tuple(buckets))
+
+
+def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:
+    zones = {name: inputs.membership.zone(name) for name in inputs.survey.ring.nodes}
+    if not item.startswith(ZONE):
+        check_member(zones, item)
+        return [item]
+    zone, known = item.removeprefix(ZONE), sorted({*zones.values()} - {""})
+    if zone not in known:
+        listed = f"zones: {join_words(known)}" if known else "no member has a zone"
+        raise Refused(f"there is no zone {zone!r}; {listed}")
+    return [name for name in zones if zones[name] == zone]
+
+
+def _availability(
+    survey: Survey,
+    failed: set[str],
+    bucket: str | bytes | None,
+    r: int | str | None,
+    w: int | str | None,
+) -> BucketAvailability:
+    ring = survey.ring
+    replicas = min(map(len, ring.owners))
+    reads = resolve_level(level("r", r or survey.r), 0, replicas)
+    writes = resolve_level(level("w", w or survey.w), 0, replicas)
+    writers = {*ring.nodes} - {*failed, *survey.unavailable, *survey.disk_full}
+    writers -= {*survey.directory_errors}
+    unreadable = len(survey.partitions_below(reads, failed)) / len(ring.owners)
+    return BucketAvailability(bucket, reads, writes, unreadable, float(len(writers) < writes))
