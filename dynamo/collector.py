@@ -24,6 +24,7 @@ EVENTS = {
     "lost": "Requests whose connection broke",
     "late": "Responses that arrived after their request had ended",
     "malformed": "Malformed frames and responses",
+    "degraded": "Reads and writes that succeeded without a quorum, with always_available",
 }
 GAUGES = {
     "in_flight": "Requests in flight",

@@ -72,6 +72,9 @@ class Options:
     max_context_bytes: int = CONTEXT_BYTES_DEFAULT
     # "warn" or "raise" when a write needs an evicted context. It can be set per view.
     on_context_lost: str = "warn"
+    # Whether a call that cannot reach the ring's default quorum uses the nodes that respond. It can
+    # be set per view.
+    always_available: bool = False
 
 
 # --- single values ----------------------------------------------------------------------------
@@ -199,6 +202,7 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "pw": ("pw", level, _level_text),
     "sloppy": ("sloppy", _flag, _flag_text),
     "durable": ("durable", _flag, _flag_text),
+    "always_available": ("always_available", _flag, _flag_text),
     "timeout": ("timeout_ms", seconds_ms, _duration_text),
     "tries": ("tries", _count, _count_text),
     "write_back": ("write_back", _maybe_flag, _flag_text),
@@ -220,6 +224,7 @@ PER_VIEW = (
     "pw",
     "sloppy",
     "durable",
+    "always_available",
     "timeout",
     "tries",
     "write_back",

@@ -14,12 +14,13 @@ import msgspec
 from dynamo.client import merge as merges
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.ranges import RangeWalk, encoded
-from dynamo.client.calls.responses import Identical
+from dynamo.client.calls.responses import Identical, response_of
 from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, level, seconds_ms
+from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
@@ -112,9 +113,11 @@ class CallContext:
     __slots__ = (
         "_default_get",
         "_default_put_flags",
+        "availability",
         "callers",
         "clock",
         "coder",
+        "conditional_availability",
         "driver",
         "group_prefix",
         "merge",
@@ -141,6 +144,9 @@ class CallContext:
         self.prefix = prefix  # of the bucket's full keys: the length of its name, and the name
         self.group_prefix = b""  # replaces `prefix` in the view of one group
         self.session: SessionCache | None = None
+        # The flags of requests that may degrade. Conditional calls do only in a web cache.
+        self.availability = m.ALWAYS_AVAILABLE if options.always_available else 0
+        self.conditional_availability = 0
         # Most calls give no options of their own.
         self._default_get = GetParams(options.r, options.pr, self._flags(None, False))
         self._default_put_flags = self._flags(None, None)
@@ -205,8 +211,8 @@ class CallContext:
 
     # --- gets and puts ------------------------------------------------------------------------
 
-    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ) -> Op:
-        """Build a get."""
+    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ, flags: int = 0) -> Op:
+        """Build a get with additional `flags`."""
         options, params = self.options, self._default_get
         if read.r is not None or read.pr is not None or read.sloppy is not None:
             params = GetParams(
@@ -214,6 +220,8 @@ class CallContext:
                 options.pr if read.pr is None else level("pr", read.pr),
                 self._flags(read.sloppy, False),
             )
+        if flags:
+            params = params.with_flags(flags)
         return Op(m.Get, full, until, params, m.CAUSAL, b"", options.tries)
 
     def fresh(self, full: bytes, op: Op) -> Flow[Op]:
@@ -221,6 +229,18 @@ class CallContext:
         if self.session is None:
             return op
         return (yield from self.session.fresh(full, op))
+
+    def read_before_write(self, op: Op) -> m.GetOk:
+        """Return the response to a finished get that only prepares a write, or raise its error.
+
+        If no replica is reachable, the key counts as empty, so the write will replace nothing.
+        """
+        if found_no_replica(op) and (
+            self.session is None or op.key not in self.session.min_versions
+        ):
+            return m.GetOk(0, b"", [], [], degraded=1)
+        response: m.GetOk = response_of(op)
+        return response
 
     def decode_all(self, key: Key, values: list[Any]) -> list[Any]:
         """Decode the values of a response."""

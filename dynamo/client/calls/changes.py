@@ -22,6 +22,7 @@ from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt as cv
 from dynamo.core.values import packed
@@ -199,13 +200,16 @@ def update(
         return
     full, until, context = calls.full_key(key), calls.deadline_ms(), b""
     if any(verb == cv.REMOVE for _, verb, *_ in changes):
-        stored, context = yield from _read(calls, key, full, until, kind)
+        op = yield from _read(calls, full, until)
+        read = calls.read_before_write(op)
+        stored, context = _payload(key, read, kind), read.context
         removes = _Removes(packed.decode(stored), len(changes))
         changes = [named for change in changes for named in removes.named(change)]
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
             return  # none of the elements to remove is present
     payload = msgspec.msgpack.encode([kind, changes])
-    op = calls.put_op(full, until, calls.put_params(WriteArgs(ttl=ttl), payload, m.UPDATE), context)
+    params = calls.put_params(WriteArgs(ttl=ttl), payload, m.UPDATE | calls.availability)
+    op = calls.put_op(full, until, params, context)
     # A node that is still applying a large batch looks unresponsive. Sending the batch to the
     # other replicas would keep all of them busy at once.
     outlasts_try = len(changes) // CHANGES_PER_MS > calls.options.timeout_ms // calls.options.tries
@@ -218,9 +222,9 @@ def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
     full = calls.full_key(key)
     contexts, began = calls.context_cache(), logical_time()
-    stored, context = yield from _read(calls, key, full, calls.deadline_ms(), kind)
-    decoded = _shown(key, cv.decode(stored))
-    contexts.read(full, began, context, calls.clock.now_ms())
+    read: m.GetOk = response_of((yield from _read(calls, full, calls.deadline_ms())))
+    decoded = _shown(key, cv.decode(_payload(key, read, kind)))
+    contexts.read(full, began, read.context, calls.clock.now_ms())
     return decoded
 
 
@@ -235,21 +239,21 @@ def _shown(key: Key, state: cv.CrdtState) -> Any:
         ) from None
 
 
-def _read(
-    calls: CallContext, key: Key, full: bytes, until: int, kind: int
-) -> Flow[tuple[bytes, bytes]]:
-    """The stored payload of a key that must have this type, and its context."""
-    op = calls.get_op(full, until)
+def _read(calls: CallContext, full: bytes, until: int) -> Flow[Op]:
+    op = calls.get_op(full, until, flags=calls.availability)
     yield op
-    op = yield from calls.fresh(full, op)
-    response: m.GetOk = response_of(op)
+    return (yield from calls.fresh(full, op))
+
+
+def _payload(key: Key, response: m.GetOk, kind: int) -> bytes:
+    """The stored payload of a key that must have this type."""
     payload = packed.encode(packed.empty(kind))
     for _, payload, *_ in response.values:
         stored_kind = cv.kind_of(payload) if payload[:1] == cv.CRDT_TAG else 0
         if stored_kind != kind:
             what = f"a {cv.NAMES[stored_kind]}" if stored_kind else "a plain value"
             raise WrongType(f"{key!r} holds {what}, and not a {cv.NAMES[kind]}", op="get", key=key)
-    return payload, response.context
+    return payload
 
 
 class _Removes:

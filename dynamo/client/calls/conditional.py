@@ -9,6 +9,7 @@ context. It would accept a write over an expired value or on a stale replica, an
 tombstone. For the same reason, no decision is based on the values in a CONFLICT response.
 
 Two coordinators can each accept a write during a failure. Both values are then kept as siblings.
+These calls need a quorum even with `always_available`.
 """
 
 from __future__ import annotations
@@ -148,7 +149,7 @@ def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: byte
 def time_left(calls: CallContext, key: Key, options: ReadArgs) -> Flow[float | None]:
     """Return the seconds until a key expires, or None if it never does."""
     full = calls.full_key(key)
-    op = calls.get_op(full, calls.deadline_ms(options.timeout), options)
+    op = calls.get_op(full, calls.deadline_ms(options.timeout), options, calls.availability)
     yield op
     op = yield from calls.fresh(full, op)
     if not response_of(op).values:
@@ -187,10 +188,11 @@ def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | N
     full, ticket, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
     release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
     release.ticket = ticket
-    out_of_time = False
+    out_of_time, flags = False, calls.conditional_availability
+    target = target._replace(params=target.params.with_flags(flags))
     try:
         while True:
-            op = calls.get_op(full, target.until)
+            op = calls.get_op(full, target.until, flags=flags)
             op.ticket = ticket
             yield op
             read: m.GetOk = response_of((yield from calls.fresh(full, op)))

@@ -58,7 +58,7 @@ def get(
     full = calls.full_key(key)
     until = calls.deadline_ms(options.timeout)
     contexts, began = calls.context_cache(), logical_time()
-    op = calls.get_op(full, until, options)
+    op = calls.get_op(full, until, options, calls.availability)
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(full, op)
@@ -78,7 +78,8 @@ def get(
     expiry = Expiry.of(values)
     merged = writing.merge_siblings(calls, key, siblings, context, chosen, expiry)
     write_back = calls.options.write_back
-    if merge is None if write_back is None else write_back:
+    # After a degraded read, it would give an outdated value the newest timestamp.
+    if (merge is None if write_back is None else write_back) and not response.degraded:
         yield from _write_back(calls, key, full, until, context, merged, expiry)
     return merged
 
@@ -112,7 +113,7 @@ def get_item(calls: CallContext, key: Key) -> Flow[Any]:
 def contains(calls: CallContext, key: Key) -> Flow[bool]:
     """Return whether a key has a value, without decoding it."""
     full = calls.full_key(key)
-    op = calls.get_op(full, calls.deadline_ms())
+    op = calls.get_op(full, calls.deadline_ms(), flags=calls.availability)
     yield op
     op = yield from calls.fresh(full, op)
     return bool(response_of(op).values)
@@ -120,8 +121,8 @@ def contains(calls: CallContext, key: Key) -> Flow[bool]:
 
 def read(calls: CallContext, key: Key, options: ReadArgs = DEFAULT_READ) -> Flow[Entry[Any]]:
     """Read a key's entry. Invalid arguments raise before the flow starts."""
-    op = calls.get_op(calls.full_key(key), calls.deadline_ms(options.timeout), options)
-    return _read(calls, key, op)
+    full, until = calls.full_key(key), calls.deadline_ms(options.timeout)
+    return _read(calls, key, calls.get_op(full, until, options, calls.availability))
 
 
 def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
@@ -150,6 +151,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
         lambda: writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False),
         expiry_of(op.response.values),
         None if full[0] else shown_group(full),
+        bool(response.degraded),
     )
 
 
@@ -203,9 +205,9 @@ def put_keeping_expiry(
     """A put that keeps the key's expiry, for callers that cannot use `modify` or `resolve`."""
     full, until = calls.full_key(key), calls.deadline_ms()
     params = calls.put_params(options, calls.coder.encode(key, value))
-    op = calls.get_op(full, until)
+    op = calls.get_op(full, until, flags=calls.availability if etag is None else 0)
     yield op
-    params = writing.with_expiry(params, Expiry.of(response_of(op).values))
+    params = writing.with_expiry(params, Expiry.of(calls.read_before_write(op).values))
     if etag is not None:
         return (yield from conditional.replace(calls, key, etag, context, params, None))
     return (yield from writing.put(calls, key, full, value, context, params, until))

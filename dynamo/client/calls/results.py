@@ -40,12 +40,14 @@ class Entry(Generic[T]):
     `put` to replace exactly these values. `trace` describes how the read was served. `expires_at`
     is the Unix time at which the last value expires, or None if there is no expiry. `group` is the
     name of the key's group, or None. `key` is a str or bytes, or in a group an int or a datetime.
+    `degraded` is True if `always_available` allowed the read to succeed without a quorum.
     """
 
     __slots__ = (
         "_conflict",
         "_identical",
         "context",
+        "degraded",
         "expires_at",
         "group",
         "key",
@@ -64,7 +66,9 @@ class Entry(Generic[T]):
         conflict: Callable[[], ConflictError] | None,
         expires_at: float | None = None,
         group: str | bytes | None = None,
+        degraded: bool = False,
     ) -> None:
+        self.degraded = degraded
         self.group = group
         self.expires_at = expires_at
         self.key = key
@@ -111,7 +115,7 @@ class Entry(Generic[T]):
         conflict = None if self._conflict is None else LocalFunction(self._conflict)
         siblings = Identical(self.siblings) if self._identical else self.siblings
         parts = self.key, siblings, self.stamps, self.context, self.trace, conflict
-        return type(self), (*parts, self.expires_at, self.group)
+        return type(self), (*parts, self.expires_at, self.group, self.degraded)
 
     def __repr__(self) -> str:
         group = "" if self.group is None else f" in group {self.group!r}"
@@ -124,9 +128,10 @@ class Written:
     If concurrent values remain, `siblings` lists all values and `context` is None. `acked_by` lists
     the nodes that stored the write. `stand_ins` maps each fallback node among them to the
     unreachable replica for which it holds a hint. `trace` is None without `explain=True`.
+    `degraded` is True if `always_available` allowed the write to succeed without a quorum.
     """
 
-    __slots__ = ("acked_by", "context", "siblings", "stand_ins", "trace")
+    __slots__ = ("acked_by", "context", "degraded", "siblings", "stand_ins", "trace")
 
     def __init__(
         self,
@@ -134,12 +139,18 @@ class Written:
         siblings: list[Any],
         acked_by: list[str],
         stand_ins: dict[str, str],
+        degraded: bool = False,
     ) -> None:
+        self.degraded = degraded
         self.context = context
         self.siblings = siblings
         self.acked_by = acked_by
         self.stand_ins = stand_ins
         self.trace: Trace | None = None
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        for name, value in {"degraded": False, **state[1]}.items():  # absent before 0.5.0
+            setattr(self, name, value)
 
     def __repr__(self) -> str:
         beside = f", {len(self.siblings)} siblings" if self.siblings else ""

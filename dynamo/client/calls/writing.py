@@ -54,6 +54,8 @@ def put(
 ) -> Flow[Written]:
     """One put or delete."""
     contexts, shared = calls.context_cache(), calls.callers.shared
+    if calls.availability:
+        params = params.with_flags(calls.availability)
     if context is AUTO:
         seen = contexts.get(full, calls.clock.now_ms())
         if seen is None or not seen.is_read:
@@ -204,9 +206,10 @@ def record_write(
     if not contexts.updates_shared or (values and not is_read):
         shared.record_context(full, context, len(values))
     fallbacks = dict(response.stand_ins) if response.stand_ins else {}
+    degraded = bool(response.degraded)
     if not values:
-        return Written(Context(context), [], response.acked, fallbacks)
-    return Written(None, calls.decode_all(key, values), response.acked, fallbacks)
+        return Written(Context(context), [], response.acked, fallbacks, degraded)
+    return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
 
 
 # --- siblings -------------------------------------------------------------------------------------
@@ -310,10 +313,14 @@ def modify(
             )
         return calls.coder.encode(key, changed[0]), 0
 
-    params = calls.put_params(options)
+    # `newest` would discard the values that a degraded read could not see.
+    may_degrade = calls.availability and merges.newest not in (chosen, calls.merge)
+    params = calls.put_params(options, flags=calls.availability | m.MODIFY if may_degrade else 0)
     can_merge = chosen is not merges.raise_
     until = calls.deadline_ms(options.timeout)
-    with_siblings = yield from _read_modify_write(calls, key, choose, params, until, can_merge)
+    with_siblings = yield from read_modify_write(
+        calls, key, choose, params, until, can_merge, has_default=default is not None
+    )
     if with_siblings is None or not can_merge:
         return changed[0]
     # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
@@ -339,8 +346,8 @@ def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
         current[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
         return (b"", m.DELETE) if values else None
 
-    params = calls.put_params()
-    yield from _read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
+    params = calls.put_params(flags=calls.conditional_availability)
+    yield from read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
     if current[0] is not MISSING:
         return current[0]
     if default is MISSING:
@@ -359,7 +366,7 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
         return None if values else (payload, 0)
 
     params = calls.put_params()
-    with_siblings = yield from _read_modify_write(
+    with_siblings = yield from read_modify_write(
         calls, key, choose, params, calls.deadline_ms(), False
     )
     if with_siblings is None:
@@ -368,23 +375,32 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
     return single_value(calls, key, response.values, response.context, chosen, value, True)
 
 
-def _read_modify_write(
-    calls: CallContext, key: Key, choose: Choose, params: PutParams, until: int, can_merge: bool
+def read_modify_write(
+    calls: CallContext,
+    key: Key,
+    choose: Choose,
+    params: PutParams,
+    until: int,
+    can_merge: bool,
+    has_default: bool = False,
 ) -> Flow[tuple[Op, m.PutOk] | None]:
     """Read a key and write what `choose` returns, choosing again if the key has changed.
 
     Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
-    the race writes a sibling instead of raising Overtaken.
+    the race writes a sibling instead of raising Overtaken. The read may degrade if the write may,
+    and with `has_default` it needs no replica.
     """
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
     began = logical_time()
-    op = calls.get_op(full, until)
+    op = calls.get_op(full, until, flags=params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
     op.ticket = ticket
     try:
         yield op
         began_ms = op.started_ms
         op = yield from calls.fresh(full, op)
-        read: m.GetOk = response_of(op)
+        read: m.GetOk = calls.read_before_write(op) if has_default else response_of(op)
+        if read.degraded:  # looking for a quorum again would use up the remaining time
+            params = params.with_flags(m.DEGRADE)
         context, values = read.context, read.values
         mode, rounds = m.AUTO, 0
         while True:

@@ -17,6 +17,8 @@ from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import resolve_level
 
+_COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY)  # those that can change how a read is served
+
 
 class DirectReads:
     """Sends direct reads for the engine and combines the responses."""
@@ -34,7 +36,8 @@ class DirectReads:
         assert ring is not None, "operations wait until the ring is known"
         params = op.params
         fallbacks.asked += 1
-        if params.pr or params.flags != m.SLOPPY or op.pin or op.notes is not None:
+        flags = params.flags & _COORDINATOR_FLAGS
+        if params.pr or flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
         needed = resolve_level(params.r, ring.r, ring.n)
         owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]

@@ -40,6 +40,7 @@ from typing import Any
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, RETRIES, Budget
+from dynamo.client.protocol.degrading import Degradation
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
 from dynamo.client.protocol.metrics import RESPONSE_BITS, ClientMetrics
@@ -99,6 +100,7 @@ class Engine(RequestRouter):
         self._put_ids = rng.getrandbits(64) << 64
         self._hedges = Budget(*HEDGES)
         self._direct = DirectReads(self)
+        self._degradation = Degradation(self, self._discovery, via)
         self._retries = Budget(*RETRIES)
         self._wheel = TimerQueue()
         self._waits = Waits(self, self._discovery, self._wheel, self._ops, via)
@@ -318,6 +320,8 @@ class Engine(RequestRouter):
                     self._direct.on_response(now_ms, item, message)  # type: ignore[arg-type]
                 else:
                     op.coordinator = node.name
+                    if op.may_degrade:
+                        self.stats["degraded"] += getattr(message, "degraded", 0)
                     self.end(now_ms, op, response=message)
             else:
                 self.stats["malformed"] += 1
@@ -336,6 +340,8 @@ class Engine(RequestRouter):
             op.failure = (node, failed)
         if failed.maybe_applied:
             op.uncertain = True
+        if op.may_degrade and self._degradation.on_failed(now_ms, op, node, failed):
+            return
         if failed.code == m.BAD_CONTEXT and _is_overwrite(op):
             op.context, op.failure = b"", None  # from before a switch; it only saves a round trip
             op.asked.remove(node)
@@ -532,9 +538,12 @@ class Engine(RequestRouter):
             self._wheel.add(op, op.deadline_ms)
         elif not op.open:
             self.route(now_ms, op)
+        elif op.may_degrade and self._degradation.probe_ms(op) <= now_ms < op.retry_at_ms:
+            self._degradation.probe(now_ms, op)
+            self._wheel.add(op, op.retry_at_ms)
         elif now_ms < op.retry_at_ms:
             self._hedge(now_ms, op)
-            self._wheel.add(op, op.retry_at_ms)
+            self._wheel.add(op, self._degradation.probe_ms(op))
         else:
             self._attempt_timed_out(now_ms, op)
 
@@ -557,6 +566,8 @@ class Engine(RequestRouter):
             if item.sent and item.node.responded_ms <= item.sent_ms and not item.node.avoided:
                 item.node.silent(now_ms)
                 self._discovery.refresh(now_ms)
+        if op.may_degrade and self._degradation.on_timeout(now_ms, op):
+            return
         if len(op.asked) < op.tries and not (alive and self._skips_retry()):
             self.route(now_ms, op)
         else:
@@ -628,6 +639,9 @@ class Engine(RequestRouter):
             self._wheel.add(op, op.started_ms + (op.deadline_ms - op.started_ms) // 2)
             op.note(now_ms, CLIENT, "waits for its other calls on the key")
             return
+        if op.may_degrade and not self._degradation.prepare(now_ms, op):
+            self._wheel.add(op, now_ms + 1)
+            return
         try:
             node = self._pick(now_ms, op)
         except ConfigurationError as error:
@@ -648,6 +662,8 @@ class Engine(RequestRouter):
                 due_ms - now_ms, op.tries - asked + 1, bool(self._via)
             )
         op.retry_at_ms = due_ms
+        if op.may_degrade:
+            due_ms = max(self._degradation.probe_ms(op), now_ms + 1)
         if op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self._hedges.asked += 1
             slow_ms = now_ms + max(HEDGE_MS_MIN, int(HEDGE_LATENCIES * node.latency_ms))

@@ -30,7 +30,7 @@ BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 RESPONSE_BITS = 8  # a key of `latencies` is the latency in ms << ANSWER_BITS | response type
 # Beyond this many entries, long latencies are rounded to their leading bits.
 LATENCIES_MAX, LEADING_BITS = 2_000, 6
-EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed")
+EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed", "degraded")
 
 
 class ClientMetrics:

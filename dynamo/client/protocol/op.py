@@ -19,10 +19,11 @@ from typing import Any
 from msgspec.structs import astuple
 
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.params import NO_PARAMS, Params, PutParams
+from dynamo.client.protocol.params import NO_PARAMS, GetParams, Params, PutParams
 from dynamo.client.protocol.ring_identity import RingConstraint
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from dynamo.core.quorum.levels import is_degradable
 
 CLIENT = "client"  # what this client is called in traces
 PAUSE = Message  # a kind that is never sent: it ends at its deadline, and a flow has waited
@@ -84,6 +85,7 @@ class Op:
         "full_response",
         "key",
         "kind",
+        "may_degrade",
         "mode",
         "notes",
         "open",
@@ -132,9 +134,14 @@ class Op:
         # A non-idempotent update goes only to the node at `pinned_address` once it may have been
         # applied (T4). Callers reset this for idempotent updates.
         self.at_most_once = False
+        self.may_degrade = False  # see `degrading`
         if type(params) is PutParams:
             self.size += len(context) + len(params.payload)
             self.at_most_once = params.flags & m.UPDATE != 0
+            if params.flags & m.ALWAYS_AVAILABLE:
+                self.may_degrade = is_degradable(params.w, params.flags)
+        elif type(params) is GetParams and params.flags & m.ALWAYS_AVAILABLE:
+            self.may_degrade = is_degradable(params.r, params.flags)
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary

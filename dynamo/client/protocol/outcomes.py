@@ -28,6 +28,7 @@ _FINAL: dict[int, type[errors.OperationError]] = {
 }
 _NOTHING_DONE: dict[int, type[errors.OperationError]] = {
     m.UNAVAILABLE: errors.QuorumUnavailable,
+    m.NO_REPLICA: errors.QuorumUnavailable,
     m.OVERLOADED: errors.Overloaded,
     m.DISK_FULL: errors.DiskFull,
     m.NOT_READY: errors.QuorumUnavailable,
@@ -158,6 +159,9 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
     if code == m.UNAVAILABLE:
         facts["alive"] = failed.received
         facts["hint"] = _elsewhere(op)
+    if code == m.NO_REPLICA:
+        facts["alive"] = failed.received
+        facts["hint"] = "The key may exist on its replicas: try again later"
     return kind(f"{_subject(op)} was refused by {node.name}: {text}; nothing was done", **facts)
 
 

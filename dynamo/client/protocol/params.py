@@ -23,6 +23,10 @@ class GetParams(Params, frozen=True):
     pr: int = m.DEFAULT
     flags: int = 0
 
+    def with_flags(self, flags: int) -> GetParams:
+        """Return a copy that also has these flags."""
+        return replace(self, flags=self.flags | flags)
+
 
 class PutParams(Params, frozen=True):
     """See `messages.Put`."""

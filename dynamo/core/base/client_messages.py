@@ -59,6 +59,10 @@ DIRECT = 512
 BRIEF = 1024
 PLAIN = 2048  # PUT: the value is not based on a read of the key; ignored before 0.4.0
 NO_TTL = 8192  # PUT: do not apply the bucket's default TTL; ignored by nodes before 0.4.0
+# Nodes before 0.5.0 ignore the following flags.
+DEGRADE = 1 << 14  # if the ring's default R or W cannot be met, use the nodes that respond
+ALWAYS_AVAILABLE = 1 << 15  # the client may add DEGRADE to a later attempt (see `degrading`)
+MODIFY = 1 << 16  # part of a read-modify-write, which does not degrade under last write wins
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
@@ -80,6 +84,7 @@ NOT_A_MEMBER = 11  # this node was removed from the ring, or has not joined it; 
 DENIED = 12  # the client's access key does not permit this; nothing was done
 WRONG_TYPE = 13  # the key holds a value of another type; nothing was done
 NOT_A_REPLICA = 15  # WAIT: this node does not store the key
+NO_REPLICA = 16  # GET with DEGRADE: no value was found, and no synced replica responded
 
 # Replicate.durable: 0, or
 SYNCED = 1  # stored and synced, or refused as NOT_DURABLE
@@ -237,6 +242,12 @@ class PutOk(WithValues, tag=16):
     acked: list[Any]  # with EXPLAIN, ends with a trace (see `tracing`)
     stand_ins: list[Any]
     own: bytes = b""  # a context of the put and what it replaced, excluding its siblings
+    degraded: int = 0  # 1: fewer than W nodes have stored it
+
+    if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
+
+        def __getitem__(self, index):
+            return Message.__getitem__(self, slice(-1))[index]
 
 
 class GetOk(WithValues, tag=17):
@@ -247,6 +258,7 @@ class GetOk(WithValues, tag=17):
     part: int = 0
     check: bytes = b""  # the stored record's checksum
     identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)
+    degraded: int = 0  # 1: fewer than R responses counted
 
 
 class Conflict(WithValues, tag=18):

@@ -154,6 +154,10 @@ class FailureDetector:
         """Return whether a node is not DOWN."""
         return self.state(name) is not DOWN
 
+    def any_up(self, names: Iterable[str]) -> bool:
+        """Return whether any of these nodes is UP."""
+        return any(self.state(name) is UP for name in names)
+
     def in_order(self, names: list[str]) -> list[str]:
         """Return the UP nodes followed by the SUSPECT ones, omitting DOWN nodes."""
         if not self.peers_not_up:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import unpack
@@ -17,7 +19,7 @@ from dynamo.core.cluster.buckets import mismatch, properties_of, with_defaults
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
-from dynamo.core.cluster.releases import GROUPS, SINCE
+from dynamo.core.cluster.releases import DEGRADED_RESPONSES, GROUPS, SINCE
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, OwnershipTable
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import CrdtPacer
@@ -61,6 +63,8 @@ class Dispatch:
             partition = ring.partition_of(request.key, self._table.partitions)
             if self._routing.reject_if_stale(sender, req, partition, message.ver, message.phase):
                 return
+        if request.flags & m.DEGRADE and self._releases.level(sender) < DEGRADED_RESPONSES:
+            request = replace(request, flags=request.flags & ~m.DEGRADE)
         self._begin((sender, req), request, sent_at_ms, forwarded=True)
 
     def _begin(

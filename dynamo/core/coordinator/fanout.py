@@ -235,6 +235,9 @@ class Fanout:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
             self.send_hints(op, overdue)
+        if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.waiting)):
+            self._respond(op)
+            self._finish(op)
         return min(
             [op.retry_at_ms.get(hint_target, 0) for hint_target in op.outstanding],
             default=op.deadline_ms,
@@ -343,11 +346,13 @@ class Fanout:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.has_quorum:
             self._respond(op)
-        if not op.outstanding:
+        if not op.outstanding or op.may_degrade:
             self._finish(op)
 
     def _finish(self, op: PutOperation) -> None:
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
+        if op.may_degrade and not op.waiting and not op.refused_hints and op.can_degrade:
+            self._respond(op)
         if not op.outstanding and op.done:
             self._operations.close(op)
         elif not op.waiting and not op.done and not op.outstanding and not op.has_quorum:
@@ -388,6 +393,7 @@ class Fanout:
                 acked,
                 op.fallbacks[:],
                 own_context,
+                1 if op.may_degrade and not op.has_quorum else 0,
             ),
             op.step,
         )

@@ -106,7 +106,11 @@ class ForwardOperation(Operation):
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])
         up = sum(map(self._is_up, ordered))
-        self._untried = [name for name in ordered[: up + 1] if name not in self.waiting]
+        # With DEGRADE, only a plain put needs it: a fallback coordinator reads from suspects too,
+        # and an update could not be sent anywhere else afterwards.
+        needs_suspect = self.is_put and not self._at_most_once
+        count = up + 1 if needs_suspect or not self._request.flags & m.DEGRADE else up
+        self._untried = [name for name in ordered[:count] if name not in self.waiting]
 
     def _is_up(self, name: str) -> bool:
         return self._detector.state(name) is UP
@@ -134,7 +138,10 @@ class ForwardOperation(Operation):
             if not self.is_put:
                 # The replica may need a hedged read if another one is unresponsive.
                 max_ms += 2 * self._config.hedge_ms_max
-            wait_ms = self._operations.wait_per_node_ms(self, max_ms, len(self._untried))
+            shares = len(self._untried)
+            if request.flags & m.DEGRADE:  # leave half of the time for coordinating as a fallback
+                shares = 2 * shares + 2
+            wait_ms = self._operations.wait_per_node_ms(self, max_ms, shares)
             # The replica makes a round trip of its own, estimated from this node's links.
             round_trip_ms = self._detector.round_trip_ms
             both_ms = round_trip_ms([owner]) + round_trip_ms(self.owners)

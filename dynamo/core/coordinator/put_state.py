@@ -138,6 +138,12 @@ class PutOperation(Operation):
         quorum = self.quorum
         return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.is_met(self.acked_by))
 
+    @property
+    def can_degrade(self) -> bool:
+        """Whether the client may be told that the put succeeded without its quorum."""
+        is_stored = not self.done and bool(self.acked)
+        return self.may_degrade and is_stored and self.quorum.is_pw_met(self.acked_by)
+
     def on_timeout(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
         return self.stage.on_timeout(self, now_ms)

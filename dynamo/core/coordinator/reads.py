@@ -22,6 +22,9 @@ If the replicas differ and the merge has siblings, repair runs before the respon
 returns are merged too. Another replica may know that a sibling is a duplicate of a superseded put
 (D5), which would otherwise appear as a false conflict.
 
+A degraded read (see `requests`) returns the values of any node that responded, but it reports that
+a key is missing only if a synced replica did (R4).
+
 Sources: Dynamo §4.5, §4.7 (read repair); CASSANDRA-14293 (hedge at min(p99, cap)).
 """
 
@@ -183,6 +186,8 @@ class Reads:
         if r or pr:
             check_levels(ownership, r=r, pr=pr)
         op.levels = (r, pr)
+        if flags & m.DEGRADE:
+            op.allow_degrading(r)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         self._target_replicas(op)
@@ -300,7 +305,7 @@ class Reads:
             ]
         # An unsynced replica, including this node, will be synced soon.
         own = [self._me] if op.is_owner else op.acked
-        if len(own) + len(op.untried) < op.r:
+        if len(own) + len(op.untried) < op.r and not op.may_degrade:
             raise unavailable(f"r={op.r}", op.r, len(own) + len(op.untried), own + op.untried)
         if op.pr:
             up = [name for name in own + op.untried if name in op.owners]
@@ -315,6 +320,8 @@ class Reads:
             missing = max(missing, op.pr - sum(name in op.owners for name in op.acked))
         if missing <= 0:
             self._complete(op)
+            return
+        if not op.untried and self._degrade(op):
             return
         if op.pr:
             op.untried.sort(key=lambda name: name not in op.owners)
@@ -350,6 +357,8 @@ class Reads:
             if now_ms < (due_ms := self._expected_ms(op)):
                 return due_ms
             self._operations.close(op)  # anti-entropy repairs replicas that did not respond
+        elif op.may_degrade and self._is_overdue(op, now_ms) and self._degrade(op):
+            return op.repair_due_ms if op.repairing else now_ms
         elif op.untried:
             if not op.hedged:
                 op.hedged = True
@@ -364,6 +373,20 @@ class Reads:
             return now_ms + self._hedge_ms(op)
         op.retry_interval_ms *= 2
         return now_ms + op.retry_interval_ms // 2
+
+    def _is_overdue(self, op: GetOperation, now_ms: int) -> bool:
+        """Whether a read that may degrade has waited long enough for its quorum."""
+        if now_ms >= op.degrade_ms:
+            return True
+        only_suspects = bool(op.waiting) and not self._detector.any_up([*op.waiting, *op.untried])
+        return only_suspects and now_ms >= op.started_ms + self._config.replica_timeout_ms
+
+    def _degrade(self, op: GetOperation) -> bool:
+        """Complete the read without R if that is allowed, and return whether it is."""
+        if not op.may_degrade or sum(name in op.owners for name in op.acked) < op.pr:
+            return False
+        self._complete(op)
+        return True
 
     def _expected_ms(self, op: GetOperation) -> int:
         """Return the time before which a distant node's response cannot be considered lost."""
@@ -466,7 +489,9 @@ class Reads:
             self.fetch(op, op.untried.pop(0))
             return
         usable = self._detector.usable
-        if sum(name == self._me or usable(name) for name in op.owners) >= max(op.r, op.pr):
+        reachable = sum(name == self._me or usable(name) for name in op.owners)
+        # An unsynced replica may be unable to sync while another one is down (X1).
+        if (reachable < len(op.owners) and self._degrade(op)) or reachable >= max(op.r, op.pr):
             return
         self._refuse(op, unavailable(f"r={op.r}", op.r, len(op.acked), op.acked, "with the key"))
 
@@ -574,6 +599,11 @@ class Reads:
             current = self._copy.obj(op.storage_key, op.is_owner)
             op.result = dvv.merge(op.result, dvv.decode(current))
         visible = self._visibility.visible_values(op.result, op.last_write_wins)
+        degraded = len(op.acked) < op.r
+        if degraded and not visible and not any(name in op.owners for name in op.acked):
+            text = "no synced replica responded, and no other node has a value"
+            self.replies.fail(op.client, op.client_req, m.NO_REPLICA, text, op.r, len(op.acked))
+            return
         values = response_values(visible)
         responded = op.acked[:]
         if op.flags & EXPLAIN:
@@ -587,6 +617,7 @@ class Reads:
                 values,
                 responded,
                 identical=int(dvv.are_identical(visible)),
+                degraded=int(degraded),
             ),
             op.step,
         )

@@ -7,8 +7,13 @@ late acknowledgement from an earlier run cannot count.
 An operation uses the ownership record it started with until a peer rejects that record (see
 `epoch_check`).
 
-Invariant
+With DEGRADE, an operation still tries to reach its quorum. It responds with what it has as soon as
+no reachable node is left to ask, after `replica_timeout_ms` if it only waits for suspect nodes, and
+otherwise when a third of its time is left, because the client's call may have another step.
+
+Invariants
   C1  An operation responds exactly once.
+  C5  A response with fewer than R or W nodes says so, and only the ring's default R and W degrade.
 
 Source: Dynamo §4.5-4.6.
 """
@@ -27,6 +32,7 @@ from dynamo.core.base.messages import (
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import Ownership
+from dynamo.core.quorum.levels import is_degradable
 from dynamo.core.values import dvv
 
 RETRY_AFTER_MS = 50
@@ -53,10 +59,12 @@ class Operation:
         "client",
         "client_req",
         "deadline_ms",
+        "degrade_ms",
         "done",
         "flags",
         "key",
         "last_write_wins",
+        "may_degrade",
         "open",
         "owners",
         "ownership",
@@ -97,10 +105,20 @@ class Operation:
         self.done = False  # the client has received a response
         self.open = False  # in the table
         self.last_write_wins = False  # in a last-write-wins bucket
+        self.may_degrade = False
+        self.degrade_ms = 0  # if so, when it stops waiting for its quorum
         self.step = 0  # the latest step whose writes the response depends on
         self.acked: list[str] = []
         self.waiting: dict[str, str] = {}
         self.retry_at_ms: dict[str, int] = {}  # replica -> the earliest time to ask again for it
+
+    def allow_degrading(self, level: int) -> None:
+        """Apply DEGRADE, given the request's R or W with its bucket's default.
+
+        Last write wins would discard the values that a degraded `modify` could not see.
+        """
+        discards = self.last_write_wins and self.flags & m.MODIFY != 0
+        self.may_degrade = is_degradable(level, self.flags) and not discards
 
     def due_ms(self, sent_ms: int, timeout_ms: int, round_trip_ms: int) -> int:
         """Return when a request times out, allowing for the round trip and its variation.
@@ -143,11 +161,17 @@ class Operations:
         op.open = True
         self.pending[op.req] = op
         self.bytes_held += op.size
+        if op.may_degrade:  # check early enough to try fallback nodes first
+            third_ms = self.remaining_ms(op) // 3
+            op.degrade_ms = op.degrade_ms or op.deadline_ms - third_ms
+            due_ms = min(due_ms, self._turn.now_ms + third_ms)
         self.schedule(op, due_ms)
 
     def schedule(self, op: Operation, due_ms: int) -> None:
         """Call `op.on_timeout` at `due_ms`, or `op.on_deadline` if the deadline is earlier."""
         due_ms = due_ms if due_ms < op.deadline_ms else op.deadline_ms
+        if op.may_degrade and self._turn.now_ms < op.degrade_ms < due_ms:
+            due_ms = op.degrade_ms
         due_ops = self._due.get(due_ms)
         if due_ops is None:
             self._due[due_ms] = [op]

@@ -40,6 +40,7 @@ from dynamo.core.base.messages import (
     BAD_CONTEXT,
     BLIND,
     CAUSAL,
+    DEGRADE,
     DELETE,
     DISK_FULL,
     DURABLE,
@@ -185,17 +186,8 @@ class Writes:
             return True  # it was the fallback for the first attempt, and is now a replica
         return not replica.ids.is_complete_since(op.partition, earliest_ms)
 
-    def _create_operation(
-        self,
-        client: Client,
-        request: m.Put,
-        deadline_ms: int,
-        storage_key: bytes,
-        ownership: Ownership,
-    ) -> PutOperation:
-        key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
-        payload = request.value
-        config = self._config
+    def _validate(self, request: m.Put) -> None:
+        config, payload, mode, flags = self._config, request.value, request.mode, request.flags
         if len(payload) > config.value_bytes_max:
             raise Rejected(
                 TOO_LARGE,
@@ -217,6 +209,19 @@ class Writes:
             raise Rejected(
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
+
+    def _create_operation(
+        self,
+        client: Client,
+        request: m.Put,
+        deadline_ms: int,
+        storage_key: bytes,
+        ownership: Ownership,
+    ) -> PutOperation:
+        key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
+        payload = request.value
+        config = self._config
+        self._validate(request)
         op = PutOperation(
             client, request.req, key, storage_key, ownership, (), deadline_ms, flags, len(payload)
         )
@@ -232,6 +237,8 @@ class Writes:
         if w or pw:
             check_levels(ownership, w=w, pw=pw)
         op.levels = (w, pw)
+        if flags & DEGRADE:
+            op.allow_degrading(w)
         op.target_replicas(self._routing, self._config.w)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
@@ -268,7 +275,7 @@ class Writes:
             if len(up) < pw:
                 raise unavailable(f"pw={pw}", pw, len(up), up)
             up += [fallback_for[name] for name in names if name in fallback_for]
-            if len(up) < w:
+            if len(up) < w and not op.may_degrade:
                 raise unavailable(f"w={w}", w, len(up), up)
 
     # --- the put id lookup ----------------------------------------------------------------------
@@ -346,13 +353,16 @@ class Writes:
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
         due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
-        if now_ms < due_ms:
+        if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
             return due_ms
         self._stats["questions_unanswered"] += 1
         op.lookups_needed, op.purged_actors = 0, []
         op.waiting.clear()
         self._store_and_replicate(op)
-        return now_ms + self._config.replica_timeout_ms
+        timeout_ms = self._config.replica_timeout_ms
+        if op.may_degrade:
+            timeout_ms = self._operations.wait_per_node_ms(op, timeout_ms, 0)
+        return now_ms + timeout_ms
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Repeat the put id check after an epoch rejection, using the current replicas.
@@ -560,6 +570,6 @@ class Writes:
     def _check_fallbacks(self, op: PutOperation, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
         covered = self._fanout.by_fallback_priority(op, list(op.owners))[: len(nodes)]
-        if not op.quorum.is_met_by(covered):
+        if not op.quorum.is_met_by(covered) and not op.may_degrade:
             w = op.quorum.w
             raise unavailable(f"w={w}", w, len(nodes), nodes)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dynamo.core.base.messages import ALL
+from dynamo.core.base.messages import ALL, DURABLE, SLOPPY
 
 if TYPE_CHECKING:
     from dynamo.core.base.config import Config
@@ -30,6 +30,11 @@ def resolve_level(requested: int, default: int, owners: int) -> int:
     if count > 0:
         return count if count < owners else owners
     return owners if requested == ALL else quorum(owners)
+
+
+def is_degradable(requested: int, flags: int) -> bool:
+    """Whether a request with this R or W may degrade. Only the ring's default does."""
+    return not requested and flags & (SLOPPY | DURABLE) == SLOPPY
 
 
 def default_r_w(config: Config, owners: int) -> tuple[int, int]:

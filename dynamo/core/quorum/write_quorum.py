@@ -35,6 +35,13 @@ class WriteQuorum:
                 return False
         return True
 
+    def is_pw_met(self, acked_by: Mapping[str, str]) -> bool:
+        """Like `is_met`, but ignore W."""
+        return all(
+            sum([acked_by.get(name) == name for name in names]) >= pw
+            for names, _, pw in self.replica_sets
+        )
+
     def is_met_by(self, nodes: Container[str]) -> bool:
         """Return whether acknowledgements for these replicas would meet the quorum."""
         return all(sum([name in nodes for name in names]) >= w for names, w, _ in self.replica_sets)

@@ -66,5 +66,5 @@ class SimulatedCalls(CallContext):
 class StrictReadCalls(SimulatedCalls):
     """Reads with a strict quorum, whatever the options for writes."""
 
-    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ) -> Op:
-        return super().get_op(full, until, STRICT_READ)
+    def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ, flags: int = 0) -> Op:
+        return super().get_op(full, until, STRICT_READ, flags)
