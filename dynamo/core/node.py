@@ -4,6 +4,7 @@
 
     Dispatch, Operations   admission and deadlines
     Writes, Fanout, Reads  coordination of puts and gets
+    Reservations           concurrent overwrites of one key
     Serving, Scanning      requests from other coordinators; key listing
     Watching               change notifications for clients
     EpochCheck, Moves      partition moves
@@ -80,6 +81,7 @@ from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
@@ -196,6 +198,7 @@ class Node:
         self.serving = context.add(Serving(context))
         self.forwarding = context.add(Forwarding(context))
         self.fanout = context.add(Fanout(context))
+        self.reservations = context.add(Reservations(context))
         self.writes = context.add(Writes(context))
         self.reads = context.add(Reads(context))
         context.add(CrdtPacer(context))

@@ -45,8 +45,8 @@ MODULES = {
     "core/base": "frames throttle storage_keys turn",
     "core/cluster": "failure_detector ring ringtime",
     "core/coordinator": (
-        "dispatch fanout forwarding local_copy pacing put_state "
-        "ranges reads replies requests routing serving "
+        "dispatch fanout forwarding hint_check local_copy pacing put_state "
+        "ranges reads replies requests reservations routing serving "
         "visibility writes"
     ),
     "core/quorum": "levels write_quorum",

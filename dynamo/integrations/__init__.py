@@ -2,7 +2,7 @@
 
     django.sessions, flask, asgi    session adapters
     django.cache, flask_caching     cache adapters
-    sessions, session_records       the session implementation, and its storage format
+    sessions, session_records       the session implementation, and its reads and writes
     cache, cache_errors             the cache implementation, and IGNORE_EXCEPTIONS
     connections                     one client per process and location
     threads                         blocking calls from coroutines

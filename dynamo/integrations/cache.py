@@ -2,28 +2,49 @@
 
 Each call has its own `request` scope, so a write replaces the current value whatever the caller
 has read before. The newest sibling wins, which needs no bucket property.
+
+Integers are pickled with a fixed width, so that a node can increment them without unpickling (see
+`core.coordinator.editing`). Every release can load that form.
+
+With `always_available`, even the conditional calls degrade: a cache is not a lock in any case.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
+from itertools import count
 from typing import cast
 
 from dynamo.client import merge
 from dynamo.client.api.blocking import Bucket
+from dynamo.client.calls.edits import EditRejected, edit
 from dynamo.client.calls.results import Results
 from dynamo.client.causality.callers import request
-from dynamo.client.encoding.codec import Coder
-from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken
+from dynamo.client.encoding.codec import RAW, Coder
+from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken, QuorumUnavailable
+from dynamo.core.base.messages import VALUE_PAYLOAD
+from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
 
 BUCKET = "cache"
 KEY_BYTES_MAX = 512  # longer keys are hashed
 UPDATE_ATTEMPTS = 5
+# The opcodes of pickle protocol 5 around an integer of eight bytes.
+INTEGER_PREFIX, INTEGER_SUFFIX = b"\x80\x05\x8a\x08", b"."
 
 Ttl = float | None  # seconds; None never expires, and zero or less expires immediately
+
+
+class _NodeCanIncrement(Exception):
+    """Ends an increment in the client, because the value has become a fixed-width integer."""
+
+
+def pickled_integer(value: object) -> bytes | None:
+    """Pickle a 64-bit integer so that nodes can increment it. Return None for any other value."""
+    return pack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, value) if type(value) is int else None
 
 
 class Cache:
@@ -41,7 +62,9 @@ class Cache:
         if self._opened is None or self._opened[0] != os.getpid():
             # A write-back would give the newest sibling the longest TTL among them.
             view = self._location.open().with_options(write_back=False)
-            self._opened = os.getpid(), view.bucket(view.name, codec="raw", merge=merge.newest)
+            bucket = view.bucket(view.name, codec="raw", merge=merge.newest)
+            bucket._calls.conditional_availability = bucket._calls.availability
+            self._opened = os.getpid(), bucket
         return self._opened[1]
 
     def _key(self, key: str) -> bytes:
@@ -90,6 +113,39 @@ class Cache:
         except Overtaken:
             self.delete_many([key])
             return True
+        except QuorumUnavailable:
+            if not self._bucket._calls.availability:
+                raise
+            self.delete_many([key])  # no replica can say whether it had a value
+            return False
+
+    def increment(self, key: str, delta: object, change: Callable[[bytes | None], bytes]) -> bytes:
+        """Have a node add `delta` to an integer. Otherwise, `update` the value with `change`.
+
+        `change` must produce integers with `pickled_integer`.
+        """
+        calls, rounds = self._bucket._calls, count()
+
+        def change_unless_integer(data: bytes | None) -> bytes:
+            # After a conflict, the key is reserved for this call, which should therefore finish.
+            is_first = not next(rounds)
+            if is_first and unpack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, data or b"") is not None:
+                raise _NodeCanIncrement
+            return change(data)
+
+        if type(delta) is not int or abs(delta) > INTEGER_MAX:
+            return self.update(key, change)
+        increment = Increment(bytes([RAW]) + INTEGER_PREFIX, INTEGER_SUFFIX, delta)
+        while True:  # at most twice
+            try:
+                values = calls.driver.run(edit(calls, calls.full_key(self._key(key)), increment))
+                if values:  # otherwise it has just expired
+                    return bytes(values[0][VALUE_PAYLOAD][1:])
+            except EditRejected as rejection:
+                if not rejection.is_supported:
+                    return self.update(key, change)
+            with suppress(_NodeCanIncrement):
+                return self.update(key, change_unless_integer)
 
     def update(self, key: str, change: Callable[[bytes | None], bytes]) -> bytes:
         """Replace a value with `change(value)`, and keep its expiry."""
@@ -102,9 +158,9 @@ class Cache:
                     return self._bucket.modify(self._key(key), change, merge=merge.raise_)
                 except ConflictError:
                     return self._bucket.modify(self._key(key), change)
-                except Overtaken as error:
+                except Overtaken:  # even if it may have been applied: failures can miscount
                     attempts += 1
-                    if error.maybe_applied or attempts == UPDATE_ATTEMPTS:
+                    if attempts == UPDATE_ATTEMPTS:
                         raise
 
     def get_many(self, keys: Iterable[str]) -> dict[str, bytes]:

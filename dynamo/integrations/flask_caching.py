@@ -12,7 +12,7 @@ from flask import Flask
 from flask_caching.backends.base import BaseCache
 
 from dynamo.client.errors import CodecError
-from dynamo.integrations.cache import Cache, Ttl
+from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import Store, joined
 
@@ -65,7 +65,8 @@ class DynamoCache(BaseCache):
         return None if seconds in (0, -1) else seconds  # as in the Redis backend
 
     def _dump(self, key: str, value: Any) -> bytes:
-        data = self.serializer.dumps(value)
+        is_pickle = type(self.serializer) is BaseSerializer
+        data = (pickled_integer(value) if is_pickle else None) or self.serializer.dumps(value)
         if data is None:
             codec = type(self.serializer).__name__
             raise CodecError(f"the value for {key!r} cannot be serialized", key=key, codec=codec)
@@ -103,10 +104,14 @@ class DynamoCache(BaseCache):
 
     def inc(self, key: str, delta: int = 1) -> Any:
         """Add to a number and keep its expiry. As in Redis, a new key never expires."""
+
+        def incremented(data: bytes | None) -> bytes:
+            return self._dump(key, (self._load(data) or 0) + delta)
+
         with self._ignored:
-            return self._load(
-                self._cache.update(key, lambda old: self._dump(key, (self._load(old) or 0) + delta))
-            )
+            if type(self.serializer) is BaseSerializer:
+                return self._load(self._cache.increment(key, delta, incremented))
+            return self._load(self._cache.update(key, incremented))
         return None
 
     def dec(self, key: str, delta: int = 1) -> Any:

@@ -1,7 +1,7 @@
 """The life cycle of a web session, shared by all frameworks: load, save, rotate and revoke.
 
 The methods are flows (see `client.calls.operations`), so blocking and asyncio clients can both run
-them. `session_records` describes what is stored.
+them. `core.values.web_session` describes what is stored.
 
 Rotation copies a session to a new key, which the old key's revocation marker does not cover. Two
 links close that gap. A logout follows `successors` to ids that were issued during its request. If
@@ -27,6 +27,8 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.changes import PLAIN, check_codec
+from dynamo.client.calls.edits import EditRejected
+from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.view import View
 from dynamo.client.errors import (
     CodecError,
@@ -35,7 +37,8 @@ from dynamo.client.errors import (
     QuorumTimeout,
     QuorumUnavailable,
 )
-from dynamo.integrations.session_records import GRACE_MS, Field, Record, read, write
+from dynamo.core.values.web_session import Field, Record, without_old_removals
+from dynamo.integrations.session_records import read, write, write_fields
 
 log = logging.getLogger("dynamo.integrations")
 
@@ -163,13 +166,19 @@ class WebSession:
                 yield from self.revoke()
                 raise SessionEnded
         for left in reversed(range(SAVE_ATTEMPTS)):
-            record, context, live = yield from read(self._calls, self.key)
+            record, context, live = yield from read(self._calls, self.key, known=self._stored)
             if not live:
                 raise SessionEnded
             record = self._updated(record, changes)
             if record.revoked:  # the application set an expiry in the past
                 yield from self._end(self.key, record, context)
                 return
+            if left == SAVE_ATTEMPTS - 1 and context:
+                with suppress(EditRejected):
+                    self._stored = yield from write_fields(
+                        self._calls, self.key, record, changes, context
+                    )
+                    break
             with suppress(Overtaken):
                 self._stored = yield from write(self._calls, self.key, record, context, left > 0)
                 break
@@ -181,7 +190,7 @@ class WebSession:
     def rotate(self, data: Data) -> Flow[None]:
         """Like `save`, but move the session to a new id and invalidate the old one."""
         changes, key = self._changes(data), new_id()
-        old, context, live = yield from read(self._calls, self.key)
+        old, context, live = yield from read(self._calls, self.key, known=self._stored)
         if not old.revoked and not old.late_logout:
             for successor in old.successors:  # a login form submitted twice
                 live = live or (yield from read(self._calls, successor)).live
@@ -203,10 +212,19 @@ class WebSession:
 
     def revoke(self) -> Flow[None]:
         """Log out. An unknown id gets a marker too: it may exist across a network partition."""
+        _, degraded = yield from with_degraded(self._revoke())
+        if degraded:
+            log.warning(
+                "logged out without a quorum: the session stays valid on unreachable nodes until "
+                "they receive its revocation"
+            )
+
+    def _revoke(self) -> Flow[None]:
         pending = [self.key] if self.key else []
         while pending:
             key = pending.pop()
-            record, context, _ = yield from read(self._calls, key)
+            known = self._stored if key == self.key else Record()
+            record, context, _ = yield from read(self._calls, key, known=known)
             if record.ended and not self.live:
                 # An id that was already invalid has no authority over its successors.
                 if record.successors and not record.late_logout:
@@ -267,11 +285,7 @@ class WebSession:
     def _updated(self, record: Record, changes: Mapping[str, Field]) -> Record:
         """Apply changes to a record, drop its old removals, and renew its expiry."""
         now_ms = self._calls.clock.wall_ms()
-        fields = {
-            name: field
-            for name, field in record.fields.items()
-            if field.data or field.version > now_ms - GRACE_MS
-        }
+        fields = without_old_removals(record.fields, now_ms)
         for name, field in changes.items():
             fields[name] = field._replace(version=max(now_ms, fields.get(name, field).version + 1))
         lifetime_ms = round(self._lifetime(self._data(fields)) * 1000)

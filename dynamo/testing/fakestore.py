@@ -11,7 +11,7 @@ from itertools import count, islice
 from typing import Any
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
@@ -22,6 +22,7 @@ from dynamo.core.cluster import buckets
 from dynamo.core.cluster.items import NEWEST, Properties
 from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
+from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.requests import Rejected, response_values
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.values import dvv, last_write_wins
@@ -167,7 +168,8 @@ class FakeStore:
         self._rows[key] = clock
         self._applied[put_id] = None
         self.written.append(key)
-        return self._stored(key, clock, w, context, put_id, wall_ms)
+        response = self._stored(key, clock, w, context, put_id, wall_ms)
+        return replace(response, values=response_values([value])) if flags & m.EDIT else response
 
     def _stored(
         self,
@@ -177,7 +179,7 @@ class FakeStore:
         context: dvv.Context,
         put_id: bytes,
         wall_ms: int,
-    ) -> Message:
+    ) -> m.PutOk:
         live = dvv.live(clock, wall_ms)
         alone = not live or (len(live) == 1 and live[0][0] == put_id)
         acked = list(NAMES[: self.level(w, CONFIG.w)])
@@ -198,9 +200,12 @@ class FakeStore:
     def _maker(
         self, key: bytes, given: dvv.Context, flags: int, payload: bytes, wall_ms: int
     ) -> dvv.ValueBuilder | None:
-        """Return the value builder for a CRDT update or a last-write-wins put, else None."""
+        """Return the value builder for an update or a last-write-wins put, else None."""
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
+            if flags & m.EDIT:
+                default_ms = buckets.properties_of(self._properties, key).ttl_ms
+                return Edit(payload, given, CONFIG.value_bytes_max, show, default_ms)
             return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
         return last_write_wins.LastWritePut(given, first=True) if self._keeps_newest(key) else None
 

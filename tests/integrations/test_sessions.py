@@ -9,17 +9,10 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.core.values.web_session import GRACE_MS, WRAPPER, Field, Record, merge
 from dynamo.examples import websessions
 from dynamo.integrations import sessions
-from dynamo.integrations.session_records import (
-    GRACE_MS,
-    LARGE_BYTES,
-    WRAPPER,
-    Field,
-    Record,
-    merge,
-    read,
-)
+from dynamo.integrations.session_records import LARGE_BYTES, read
 from dynamo.integrations.sessions import UNVERIFIED_MAX, Cookie, SessionDict, WebSession
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, check_merge

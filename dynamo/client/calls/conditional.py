@@ -107,7 +107,7 @@ def _matches(read: m.GetOk, etag: str) -> bool:
 
 def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
     """Write the current value again with a new expiry. A single value is not decoded."""
-    params = calls.put_params(options, flags=m.NO_TTL if options.ttl is None else 0)
+    params = calls.put_params(options, flags=m.RESERVE | (m.NO_TTL if options.ttl is None else 0))
     target = Target(calls.full_key(key), params, calls.deadline_ms(options.timeout))
     contexts = calls.context_cache()
 

@@ -4,9 +4,10 @@
     PUT v, with the context of x             stored, replacing x
 
 Each message replaces only what the client had received before sending it, so a delayed message
-cannot overwrite later writes. Under contention, the rounds continue until about a quarter of the
-timeout is left. The put is then stored with the last context, at worst as a sibling of newer
-writes.
+cannot overwrite later writes. The coordinator makes concurrent overwrites wait for the second round
+(see `core.coordinator.reservations`). With nodes before 0.5.0 or several coordinators, the rounds
+continue until about a quarter of the timeout is left. The put is then stored with the last context,
+at worst as a sibling of newer writes.
 
 All rounds share one put id. Otherwise, a first attempt that was stored late, read and replaced
 would not be recognized, and the next round would overwrite its replacement. A merged value is a
@@ -101,6 +102,8 @@ def next_round_with_value(op: Op, context: bytes, mode: int, payload: bytes) -> 
 
 
 def _next(op: Op, context: bytes, mode: int, params: PutParams) -> Op:
+    if type(op.response) is m.Conflict and op.response.reservation != params.reservation:
+        params = replace(params, reservation=op.response.reservation)
     following = Op(m.Put, op.key, op.deadline_ms, params, mode, context, op.tries)
     following.ticket = op.ticket
     following.uncertain = op.maybe_applied

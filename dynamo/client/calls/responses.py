@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Generator
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import crdt, packed
+
+R = TypeVar("R")
 
 _WITH_VALUES = frozenset(kind for kind in m.NUMBERS if issubclass(kind, m.WithValues))
 
@@ -32,6 +36,19 @@ def response_of(op: Op) -> Any:
     if type(response) in _WITH_VALUES and len(response.values) > 1:
         return replace(response, values=merge_crdt_siblings(siblings_of(response)))
     return response
+
+
+def with_degraded(flow: Generator[Op, Op, R]) -> Generator[Op, Op, tuple[R, bool]]:
+    """Run a flow, and return its result and whether any of its operations lacked a quorum."""
+    degraded = False
+    try:
+        op = next(flow)
+        while True:
+            yield op
+            degraded |= bool(getattr(op.response, "degraded", 0)) or found_no_replica(op)
+            op = flow.send(op)
+    except StopIteration as stop:
+        return stop.value, degraded
 
 
 def left_ms(values: list[Any]) -> int:

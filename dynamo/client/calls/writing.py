@@ -98,8 +98,8 @@ def put(
 
 
 def _plain(params: PutParams) -> PutParams:
-    """Mark a put as not based on a read, so that repeating it does not cause a conflict."""
-    return params if params.flags & m.DELETE else params.with_flags(m.PLAIN)
+    """Mark a put as not based on a read, so that it does not conflict with others of its kind."""
+    return params.with_flags(m.RESERVE if params.flags & m.DELETE else m.RESERVE | m.PLAIN)
 
 
 def _report_forgotten(calls: CallContext, key: Key, op: Op) -> None:
@@ -198,17 +198,19 @@ def record_write(
     if not values:
         shared.clear_unknown_outcomes(full)
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
-    covered = response.own or op.context if values else context
-    if is_read or not values:
+    covered = response.own or op.context if values or response.overwritten else context
+    if response.overwritten:  # the caller has not seen the value that replaced its own
+        contexts.wrote(full, context)
+    elif is_read or not values:
         contexts.put(full, covered, op.ended_ms, is_read, len(values))
     else:
         contexts.wrote(full, covered)
-    if not contexts.updates_shared or (values and not is_read):
+    if not contexts.updates_shared or response.overwritten or (values and not is_read):
         shared.record_context(full, context, len(values))
     fallbacks = dict(response.stand_ins) if response.stand_ins else {}
     degraded = bool(response.degraded)
     if not values:
-        return Written(Context(context), [], response.acked, fallbacks, degraded)
+        return Written(Context(covered), [], response.acked, fallbacks, degraded)
     return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
 
 
@@ -313,9 +315,11 @@ def modify(
             )
         return calls.coder.encode(key, changed[0]), 0
 
+    flags = calls.conditional_availability
     # `newest` would discard the values that a degraded read could not see.
-    may_degrade = calls.availability and merges.newest not in (chosen, calls.merge)
-    params = calls.put_params(options, flags=calls.availability | m.MODIFY if may_degrade else 0)
+    if calls.availability and not flags and merges.newest not in (chosen, calls.merge):
+        flags = calls.availability | m.MODIFY
+    params = calls.put_params(options, flags=flags | m.RESERVE)
     can_merge = chosen is not merges.raise_
     until = calls.deadline_ms(options.timeout)
     with_siblings = yield from read_modify_write(
@@ -346,7 +350,7 @@ def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
         current[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
         return (b"", m.DELETE) if values else None
 
-    params = calls.put_params(flags=calls.conditional_availability)
+    params = calls.put_params(flags=calls.conditional_availability | m.RESERVE)
     yield from read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
     if current[0] is not MISSING:
         return current[0]

@@ -37,6 +37,8 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, RETRIES, Budget
@@ -320,8 +322,6 @@ class Engine(RequestRouter):
                     self._direct.on_response(now_ms, item, message)  # type: ignore[arg-type]
                 else:
                     op.coordinator = node.name
-                    if op.may_degrade:
-                        self.stats["degraded"] += getattr(message, "degraded", 0)
                     self.end(now_ms, op, response=message)
             else:
                 self.stats["malformed"] += 1
@@ -359,6 +359,8 @@ class Engine(RequestRouter):
                 node.failed(now_ms)
         elif failed.code == m.OVERLOADED and op.batch_entry is not None:
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
+        elif failed.code == m.OVERLOADED and op.kind is m.Put and op.flags & m.EDIT:
+            op.asked.remove(node)  # a second coordinator would lose increments
         self._retry(now_ms, op, failed.retry_after_ms)
 
     def _has_alternative(self, op: Op, node: NodeState) -> bool:
@@ -614,16 +616,26 @@ class Engine(RequestRouter):
             return
         self.in_flight -= 1
         self.queued_bytes -= op.size
-        if op.ticket is not None and (following := self._queues.ended(op)) is not None:
+        if op.ticket is not None:
+            self._leave_queue(now_ms, op)
+        if response is not None:
+            if op.may_degrade:
+                self.stats["degraded"] += getattr(response, "degraded", 0)
+            self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
+        elif error is not None:
+            self.metrics.failed(op, error)
+
+    def _leave_queue(self, now_ms: int, op: Op) -> None:
+        """Finish the puts that an operation has overwritten, and send the next one of its key."""
+        for other in self._queues.overwritten_by(op):
+            other.coordinator = op.coordinator
+            self.end(now_ms, other, response=replace(op.response, own=b"", overwritten=1))
+        if (following := self._queues.ended(op)) is not None:
             self._admitted.append(following)
             if len(self._admitted) == 1:  # otherwise an outer call is already in this loop
                 while self._admitted:
                     self.route(now_ms, self._admitted[0])
                     self._admitted.pop(0)
-        if response is not None:
-            self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
-        elif error is not None:
-            self.metrics.failed(op, error)
 
     # --- routing ------------------------------------------------------------------------------
 

@@ -54,10 +54,11 @@ RESPONSES = {
 class QueueTicket:
     """One call in the queue of its key."""
 
-    __slots__ = ("begun",)
+    __slots__ = ("begun", "overwrites")
 
     def __init__(self) -> None:
         self.begun = False
+        self.overwrites: list[Op] | None = None  # waiting puts that share this call's response
 
 
 class Op:
@@ -137,7 +138,7 @@ class Op:
         self.may_degrade = False  # see `degrading`
         if type(params) is PutParams:
             self.size += len(context) + len(params.payload)
-            self.at_most_once = params.flags & m.UPDATE != 0
+            self.at_most_once = params.flags & (m.UPDATE | m.EDIT) == m.UPDATE
             if params.flags & m.ALWAYS_AVAILABLE:
                 self.may_degrade = is_degradable(params.w, params.flags)
         elif type(params) is GetParams and params.flags & m.ALWAYS_AVAILABLE:

@@ -38,6 +38,7 @@ class PutParams(Params, frozen=True):
     payload: bytes = b""
     expires_ms: int = 0
     stamp_ms: int = 0
+    reservation: int = 0
 
     def with_flags(self, flags: int) -> PutParams:
         """Return a copy that also has these flags."""

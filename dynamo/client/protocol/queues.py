@@ -5,12 +5,17 @@ when the previous one has finished, with the context that it returned, and needs
 
 A call keeps its `QueueTicket` in the queue through all its rounds. It waits for at most half its
 timeout, because the call ahead may be running a slow user function or may have been interrupted.
+
+Of several plain puts in a row, only the last is sent. The others began before it, so they count as
+overwritten and share its response. If it fails, they are still in the queue.
 """
 
 from __future__ import annotations
 
 from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.core.base import messages as m
+
+OVERWRITES_MAX = 256  # per put; they are visited again each time that one fails
 
 
 class Queues:
@@ -38,6 +43,13 @@ class Queues:
         ticket.begun = True
         return True
 
+    def overwritten_by(self, op: Op) -> list[Op]:
+        """Return the puts that are still waiting and that a finished operation has overwritten."""
+        if op.ticket is None or not op.ticket.overwrites or type(op.response) is not m.PutOk:
+            return []
+        waiting = self._waiting.get(op.key, {})
+        return [other for other in op.ticket.overwrites if other in waiting]
+
     def ended(self, op: Op) -> Op | None:
         """Record a finished operation. If that ends its call, return the next one to send."""
         key, response = op.key, op.response
@@ -51,10 +63,11 @@ class Queues:
         if not waiting:
             del self._turns[key]
             return None
-        following = next(iter(waiting))
+        *overwritten, following = _leading_overwrites(waiting)
         self._stop_waiting(following)
         ticket = following.ticket
         assert ticket is not None, "a waiting operation has a place"
+        ticket.overwrites = overwritten
         self._turns[key] = ticket
         ticket.begun = True
         if response is not None and not response.values and following.mode == m.AUTO:
@@ -66,3 +79,16 @@ class Queues:
         del waiting[op]
         if not waiting:
             del self._waiting[op.key]
+
+
+def _leading_overwrites(waiting: dict[Op, None]) -> list[Op]:
+    """Return the first operation and, if it is a plain put, those after it with equal options."""
+    run: list[Op] = []
+    for op in waiting:
+        is_plain = op.kind is m.Put and m.is_plain_overwrite(op.flags)
+        if run and not (is_plain and (op.flags, op.levels) == (run[0].flags, run[0].levels)):
+            break
+        run.append(op)
+        if not is_plain or len(run) > OVERWRITES_MAX:
+            break
+    return run

@@ -63,6 +63,15 @@ NO_TTL = 8192  # PUT: do not apply the bucket's default TTL; ignored by nodes be
 DEGRADE = 1 << 14  # if the ring's default R or W cannot be met, use the nodes that respond
 ALWAYS_AVAILABLE = 1 << 15  # the client may add DEGRADE to a later attempt (see `degrading`)
 MODIFY = 1 << 16  # part of a read-modify-write, which does not degrade under last write wins
+RESERVE = 1 << 17  # PUT: the client sends another round after a CONFLICT (see `reservations`)
+EDIT = 1 << 18  # PUT with UPDATE: `value` holds an edit instead of CRDT operations (see `editing`)
+NO_HINTS = 1 << 19  # GET: fail unless no fallback node has a hint for the key (see `hint_check`)
+
+
+def is_plain_overwrite(flags: int) -> bool:
+    """Whether a put with these flags may overwrite a concurrent one without storing it."""
+    return flags & (RESERVE | IF_SAME | EXPLAIN) == RESERVE and flags & (PLAIN | DELETE) != 0
+
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
@@ -124,11 +133,12 @@ class Put(Request, tag=1):
     # For a delete in a last-write-wins bucket: the timestamp of the version that it removes, so
     # that later writes win. Nodes before 0.5.0 ignore it.
     stamp_ms: int = 0
+    reservation: int = 0  # from the `Conflict` that ended the previous round
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-2))[index]
+            return Message.__getitem__(self, slice(-3))[index]
 
 
 class Get(Request, tag=2):
@@ -243,11 +253,13 @@ class PutOk(WithValues, tag=16):
     stand_ins: list[Any]
     own: bytes = b""  # a context of the put and what it replaced, excluding its siblings
     degraded: int = 0  # 1: fewer than W nodes have stored it
+    # 1: the put counts as overwritten by a concurrent one, which the other fields describe.
+    overwritten: int = 0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-1))[index]
+            return Message.__getitem__(self, slice(-2))[index]
 
 
 class GetOk(WithValues, tag=17):
@@ -265,6 +277,7 @@ class Conflict(WithValues, tag=18):
     """An AUTO put found values that its context does not cover, and stored nothing."""
 
     identical: int = 0  # as in `GetOk`
+    reservation: int = 0  # with RESERVE: to be sent with the next round
 
 
 class Failed(Answer, tag=19):

@@ -34,7 +34,7 @@ CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
 GROUPS = 2  # keys can be in ordered groups
 RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node relays
-DEGRADED_RESPONSES = 3  # a forwarding node passes on that a response is degraded
+RESPONSE_DETAILS = 3  # a forwarding node passes on the response fields of DEGRADE and RESERVE
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

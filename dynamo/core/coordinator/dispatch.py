@@ -19,7 +19,7 @@ from dynamo.core.cluster.buckets import mismatch, properties_of, with_defaults
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
-from dynamo.core.cluster.releases import DEGRADED_RESPONSES, GROUPS, SINCE
+from dynamo.core.cluster.releases import GROUPS, RESPONSE_DETAILS, SINCE
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, OwnershipTable
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import CrdtPacer
@@ -63,8 +63,8 @@ class Dispatch:
             partition = ring.partition_of(request.key, self._table.partitions)
             if self._routing.reject_if_stale(sender, req, partition, message.ver, message.phase):
                 return
-        if request.flags & m.DEGRADE and self._releases.level(sender) < DEGRADED_RESPONSES:
-            request = replace(request, flags=request.flags & ~m.DEGRADE)
+        if self._releases.level(sender) < RESPONSE_DETAILS:
+            request = replace(request, flags=request.flags & ~(m.DEGRADE | m.RESERVE))
         self._begin((sender, req), request, sent_at_ms, forwarded=True)
 
     def _begin(

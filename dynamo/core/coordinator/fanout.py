@@ -36,6 +36,8 @@ Source: Dynamo §4.5-4.6.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import (
     BLIND,
@@ -243,6 +245,9 @@ class Fanout:
             default=op.deadline_ms,
         )
 
+    def on_deadline(self, op: PutOperation) -> None:
+        """Do nothing, because only the operation table refers to the put."""
+
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         if op.ownership is not self._table.ownerships[op.partition]:
@@ -377,23 +382,30 @@ class Fanout:
     def _respond(self, op: PutOperation) -> None:
         op.done = True
         visible = self._visibility.live_values(op.clock) if op.update is None else []
-        if visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
+        if op.flags & m.EDIT:
+            visible = self._visibility.visible_values(op.clock, op.last_write_wins)
+            values, own_context = response_values(visible), b""
+        elif visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
             values = response_values(visible)
             covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}
             own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own_context = [], b""
         acked = tracing.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
-        self.replies.reply(
-            op.client,
-            m.PutOk(
-                op.client_req,
-                self._visibility.seal_context(op.key, op.clock),
-                values,
-                acked,
-                op.fallbacks[:],
-                own_context,
-                1 if op.may_degrade and not op.has_quorum else 0,
-            ),
-            op.step,
+        response = m.PutOk(
+            op.client_req,
+            self._visibility.seal_context(op.key, op.clock),
+            values,
+            acked,
+            op.fallbacks[:],
+            own_context,
+            1 if op.may_degrade and not op.has_quorum else 0,
         )
+        self.replies.reply(op.client, response, op.step)
+        if op.overwritten is not None:
+            for other in op.overwritten:
+                if other.open:
+                    other.done = True
+                    self._operations.close(other)
+                    shared = replace(response, req=other.client_req, own=b"", overwritten=1)
+                    self.replies.reply(other.client, shared, op.step)

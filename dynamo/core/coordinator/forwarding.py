@@ -92,7 +92,7 @@ class ForwardOperation(Operation):
         self.is_put = isinstance(request, m.Put)
         self.maybe_applied = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
-        self._at_most_once = isinstance(request, m.Put) and bool(request.flags & UPDATE)
+        self._at_most_once = self.is_put and request.flags & (UPDATE | m.EDIT) == UPDATE
         self._target_replicas()
 
     def _target_replicas(self) -> None:

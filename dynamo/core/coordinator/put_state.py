@@ -15,12 +15,15 @@ from dynamo.core.values import dvv
 
 
 class PutStage(Protocol):
-    """A put's current handler: `Writes` during the put id check, then `Fanout`."""
+    """A put's current handler: `Writes` during the put id check, `Reservations`, then `Fanout`."""
 
     replies: Replies
 
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
+
+    def on_deadline(self, op: PutOperation) -> None:
+        """Forget a put that has timed out."""
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -51,14 +54,18 @@ class PutOperation(Operation):
         "is_owner",
         "levels",
         "lookups_needed",
+        "may_wait",
         "maybe_applied",
         "mode",
         "n",
         "obj",
         "outstanding",
+        "overwritten",
         "purged_actors",
         "quorum",
         "refused_hints",
+        "reservation",
+        "resume_ms",
         "stage",
         "superseded",
         "update",
@@ -98,6 +105,11 @@ class PutOperation(Operation):
         self.has_dot = False
         self.at_most_once = False  # only the node with the first attempt can handle a retry (T4)
         self.maybe_applied = False  # another node may have applied an earlier attempt
+        # See `reservations`.
+        self.may_wait = False
+        self.reservation = 0
+        self.resume_ms = 0
+        self.overwritten: list[PutOperation] | None = None  # puts that share its response
         self.lookups_needed = 0  # responses to the put id lookup that are still needed
         # The actors to remove from the context after that lookup; None until they are determined.
         self.purged_actors: list[bytes] | None = None
@@ -158,6 +170,7 @@ class PutOperation(Operation):
 
     def on_deadline(self) -> None:
         """Report a timeout. The write may have been stored and may still replicate."""
+        self.stage.on_deadline(self)
         if not self.done:
             self.done = True
             self.stage.replies.fail(

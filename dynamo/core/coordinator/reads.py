@@ -43,6 +43,7 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.hint_check import HintCheck
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
@@ -191,7 +192,10 @@ class Reads:
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         self._target_replicas(op)
-        if forwarded or self._me in owners:
+        if flags & m.NO_HINTS and (forwarded or self._me in owners):
+            check = HintCheck(op, self._operations, self.replies, lambda: self._restart(op))
+            check.start(self._routing)
+        elif forwarded or self._me in owners:
             self._coordinate(op)
         else:
             self._forwarding.forward(
@@ -277,13 +281,13 @@ class Reads:
             del op.waiting[peer]
             self._close_if_idle(op)
         elif moved:
+            self._stats["gets_restarted"] += 1
             self._restart(op)
         else:
             self.fetch(op, peer)
 
     def _restart(self, op: GetOperation) -> None:
         """Restart the read with the replicas that now serve reads."""
-        self._stats["gets_restarted"] += 1
         self._operations.close(op)
         self._target_replicas(op)
         op.is_owner = True
@@ -452,6 +456,8 @@ class Reads:
         """Record a response, and respond to the client at R."""
         op = self._operations.pending.get(message.req)
         if not isinstance(op, GetOperation) or sender not in op.waiting or op.repairing:
+            if isinstance(op, HintCheck):
+                op.on_fetched(sender, message)
             return
         del op.waiting[sender]
         op.responses[sender] = op.local if message.status == SAME else message.obj

@@ -150,14 +150,14 @@ class Operations:
         self._turn = context.turn
         self.pending: dict[int, Operation] = {}
         self.bytes_held = 0
-        self._seq = context.request_id_base
+        self.last_req = context.request_id_base
         self._due: dict[int, list[Operation]] = {}  # operations by wake-up time
         self._times: list[int] = []  # a heap of the keys of `_due`
 
     def add(self, op: Operation, due_ms: int) -> None:
         """Put an operation into the table; `on_timeout` is called at `due_ms` unless it ended."""
-        self._seq += 1
-        op.req = self._seq
+        self.last_req += 1
+        op.req = self.last_req
         op.open = True
         self.pending[op.req] = op
         self.bytes_held += op.size

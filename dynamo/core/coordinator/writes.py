@@ -10,7 +10,7 @@ supersedes nothing. AUTO replaces the current value, using the last context that
 received. If this node holds more, including tombstones, it stores nothing and responds CONFLICT,
 and the client retries with the new context. A delayed frame therefore cannot overwrite a later
 acknowledged write (D4). Superseding whatever the coordinator holds would save a round trip but lose
-writes.
+writes. `reservations` keeps concurrent overwrites from conflicting repeatedly.
 
 An AUTO put over siblings that the client has not read is marked UNREAD. It replaces only the
 siblings that are also UNREAD, so any number of such puts adds just one value.
@@ -44,11 +44,13 @@ from dynamo.core.base.messages import (
     DELETE,
     DISK_FULL,
     DURABLE,
+    EDIT,
     EXPLAIN,
     IF_SAME,
     INVALID,
     KEEP_TTL,
     NOT_READY,
+    RESERVE,
     SLOPPY,
     TIMED_OUT,
     TOO_LARGE,
@@ -66,6 +68,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
+from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
@@ -79,6 +82,7 @@ from dynamo.core.coordinator.requests import (
     response_values,
     unavailable,
 )
+from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
@@ -119,6 +123,7 @@ class Writes:
         self._forwarding = context.component(Forwarding)
         self._copy = context.component(LocalCopy)
         self._fanout = context.component(Fanout)
+        self._reservations = context.component(Reservations)
 
     # --- validation and routing -----------------------------------------------------------------
 
@@ -131,6 +136,10 @@ class Writes:
             raise self._routing.unknown_ownership()
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
+        if request.flags & RESERVE and not request.attempt:
+            is_overwrite = op.mode == AUTO and not (op.last_write_wins or op.flags & IF_SAME)
+            op.may_wait = is_overwrite or op.flags & EDIT != 0
+            op.reservation = request.reservation
         if (
             op.at_most_once
             and checked.attempt
@@ -249,8 +258,13 @@ class Writes:
             visible_values = partial(
                 self._visibility.visible_values, last_write_wins=op.last_write_wins
             )
-            op.update = CrdtUpdate(payload, op.context, config.value_bytes_max, visible_values)
-            op.at_most_once = not op.update.repeatable
+            size_max = config.value_bytes_max
+            if flags & EDIT:
+                default_ttl_ms = properties_of(self._cluster.properties, key).ttl_ms
+                op.update = Edit(payload, op.context, size_max, visible_values, default_ttl_ms)
+            else:
+                op.update = CrdtUpdate(payload, op.context, size_max, visible_values)
+                op.at_most_once = not op.update.repeatable
         elif op.last_write_wins and flags & DELETE and request.stamp_ms > 0:
             op.update = BackdatedDelete(op.context, request.stamp_ms)
         op.value = (
@@ -364,6 +378,9 @@ class Writes:
             timeout_ms = self._operations.wait_per_node_ms(op, timeout_ms, 0)
         return now_ms + timeout_ms
 
+    def on_deadline(self, op: PutOperation) -> None:
+        """Do nothing, because only the operation table refers to the put."""
+
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Repeat the put id check after an epoch rejection, using the current replicas.
 
@@ -406,8 +423,14 @@ class Writes:
             return
         if op.done:
             self._operations.close(op)
-        elif not op.lookups_needed:
+        elif op.has_dot:
             self._fanout.begin(op)
+            if self._reservations.reserved or self._reservations.waiting:
+                self._reservations.release(op.storage_key)
+
+    def _resume(self, op: PutOperation) -> None:
+        op.stage = self
+        self._store_and_replicate(op)
 
     def _store_locally(self, op: PutOperation) -> None:
         if op.is_owner:
@@ -418,6 +441,10 @@ class Writes:
             record = b""
             stored = self._copy.obj(op.storage_key, is_owner=False)
         clock = dvv.decode(stored) if stored else []
+        reservations = self._reservations
+        if op.may_wait and reservations.reserved and reservations.must_wait(op, clock):
+            reservations.wait(op, self._resume)
+            return
         if len(op.context) > len(clock) and not self._prune_context(op, clock):
             return
         context = self._resolve_context(op, clock)
@@ -430,6 +457,8 @@ class Writes:
             op.clock, op.obj = clock, stored
         else:
             self._copy.store_put(op, record, clock)
+            if op.reservation and reservations.waiting:
+                op.overwritten = reservations.take_overwritten(op)
 
     def _prune_context(self, op: PutOperation, clock: dvv.Clock) -> bool:
         """Remove purged actors from the context. Return False if replicas must be asked first.
@@ -511,11 +540,12 @@ class Writes:
         op.done = True
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
+        # After a concurrent delete, `pop` has nothing left to write.
+        returns = op.flags & RESERVE and (visible or not op.flags & IF_SAME)
+        reservation = self._reservations.reserve(op) if returns else 0
+        context = self._visibility.seal_context(op.key, clock)
         self.replies.reply(
-            op.client,
-            m.Conflict(
-                op.client_req, self._visibility.seal_context(op.key, clock), values, identical
-            ),
+            op.client, m.Conflict(op.client_req, context, values, identical, reservation)
         )
         return None
 
@@ -543,6 +573,7 @@ class Writes:
     def _coordinate_as_fallback(self, op: PutOperation, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
         op.maybe_applied = attempt > 0
+        op.may_wait = op.may_wait and not attempt
         self._use_last_write_wins(op, attempt)
         op.target_replicas(self._routing, self._config.w)
         try:

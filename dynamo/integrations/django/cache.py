@@ -13,7 +13,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from dynamo.client.encoding.pickling import decode, encode
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Options, with_keywords
-from dynamo.integrations.cache import Cache, Ttl
+from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import ClientOptions, Store, joined
 from dynamo.integrations.django import checks
@@ -56,7 +56,7 @@ class DynamoCache(checks.CheckedCache, BaseCache):
     def set(
         self, key: str, value: Any, timeout: Ttl = DEFAULT_TIMEOUT, version: Version = None
     ) -> None:
-        name, data = self._key(key, version), encode(value)
+        name, data = self._key(key, version), _dump(value)
         with self._ignored:
             self._cache.set(name, data, self.get_backend_timeout(timeout))
             return
@@ -67,7 +67,7 @@ class DynamoCache(checks.CheckedCache, BaseCache):
     ) -> bool:
         ttl = self.get_backend_timeout(timeout)
         with self._ignored:
-            return self._cache.add(self._key(key, version), encode(value), ttl)
+            return self._cache.add(self._key(key, version), _dump(value), ttl)
         return False
 
     def touch(self, key: str, timeout: Ttl = DEFAULT_TIMEOUT, version: Version = None) -> bool:
@@ -84,10 +84,10 @@ class DynamoCache(checks.CheckedCache, BaseCache):
         def incremented(data: bytes | None) -> bytes:
             if data is None:
                 raise ValueError(f"Key {key!r} not found")
-            return encode(decode(data) + delta)
+            return _dump(decode(data) + delta)
 
         with self._ignored:
-            return decode(self._cache.update(self._key(key, version), incremented))
+            return decode(self._cache.increment(self._key(key, version), delta, incremented))
         return None
 
     def get_many(self, keys: Iterable[str], version: Version = None) -> dict[str, Any]:
@@ -99,7 +99,7 @@ class DynamoCache(checks.CheckedCache, BaseCache):
     def set_many(
         self, data: Mapping[str, Any], timeout: Ttl = DEFAULT_TIMEOUT, version: Version = None
     ) -> list[str]:
-        items = {self._key(key, version): encode(value) for key, value in data.items()}
+        items = {self._key(key, version): _dump(value) for key, value in data.items()}
         with self._ignored:
             self._cache.set_many(items, self.get_backend_timeout(timeout))
             return []
@@ -143,6 +143,10 @@ class DynamoCache(checks.CheckedCache, BaseCache):
     ) -> list[str]:
         await _evaluate(*data.values())
         return await self._aset_many(data, timeout, version)
+
+
+def _dump(value: Any) -> bytes:
+    return pickled_integer(value) or encode(value)
 
 
 async def _evaluate(*values: Any) -> None:

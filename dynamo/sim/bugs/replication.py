@@ -500,7 +500,7 @@ def numbered_by_address(patcher: Patcher) -> None:
     real = Operations.add
 
     def enter(self: Operations, op: Any, due_ms: int) -> None:
-        self._seq += object.__hash__(op) % 7
+        self.last_req += object.__hash__(op) % 7
         real(self, op, due_ms)
 
     patcher.set(Operations, "add", enter)
