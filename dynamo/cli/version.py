@@ -69,9 +69,7 @@ def _ring(shell: Shell) -> Survey | None:
         shell.timeout = FIRST_ROUND_S
     try:
         ring = shell.connection.ring()
-        replies = shell.connection.transport.status(
-            ring.nodes, reports.STATUS, shell.connection.query_timeout
-        )
+        replies = shell.connection.query(reports.STATUS, ring.nodes)
     except ConnectionFailed:
         return None
     except Denied as error:

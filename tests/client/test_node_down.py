@@ -144,17 +144,15 @@ def test_no_call_waits_for_a_node_that_is_down(nodes, fault, via):
         kv.put_many(dict.fromkeys(KEYS, 1)).check()
         healthy = {name: seconds(ring, call, kv) for name, call in CALLS.items()}
         fail(ring, fault)
-        CALLS["get_many"](kv)  # a client detects a paused node when a request times out
         slow = {}
         for name, call in CALLS.items():
             # A watch through a node that is not a replica polls, whether or not a node is down.
             limit = 3 * healthy[name] + (4 if via and name == "watch" else 0.05)
             if (took := seconds(ring, call, kv)) > limit:
                 slow[name] = took
-            if fault != "pause" or via:
-                took = seconds(ring, call, ring.client(via=via, timeout=TIMEOUT_S))
-                if took > limit + 0.3:  # the first connection may take 150 ms
-                    slow[f"{name}, new client"] = took
+            took = seconds(ring, call, ring.client(via=via, timeout=TIMEOUT_S))
+            if took > limit + 0.15:  # the next seed is asked after 100 ms
+                slow[f"{name}, new client"] = took
         assert slow == {}
 
 
@@ -163,6 +161,15 @@ def ring():
     with dynamo.sim.Ring(nodes=3, partitions=8, seed=1) as ring:
         ring.client(w="all").put_many(dict.fromkeys(KEYS, 1)).check()
         yield ring
+
+
+@pytest.mark.parametrize("name", ["ping", "put", "get_many", "put_many", "scan", "web session"])
+def test_idle_client_does_not_wait_for_a_node_that_was_paused_meanwhile(ring, name):
+    clients = [ring.client(timeout=TIMEOUT_S) for _ in range(6)]
+    for kv in clients:
+        kv.get_many(KEYS)
+    fail(ring, "pause")
+    assert max(seconds(ring, CALLS[name], kv) for kv in clients) < 2
 
 
 @pytest.mark.parametrize("via", [None, "n2"])

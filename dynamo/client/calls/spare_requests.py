@@ -8,7 +8,6 @@ finishes with neither a response nor an error.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import cast
 
 from dynamo.client.calls.batch import BatchFlow
 from dynamo.client.calls.node_requests import is_to_avoided_node
@@ -37,7 +36,7 @@ def cancelling_spare(
             ended = [op for op in finished if op.kind is kind]
             added: list[Timer] = []
             if timer is not None and timer in finished:
-                added, timer = [Interrupt(cast(Timer, op)) for op in requests], None
+                added, timer = [Interrupt(op) for op in requests], None
             elif timer is None and requests and ended and has_enough():
                 timer = Timer(_cancel_at_ms(ended[-1], list(requests)))
                 added = [timer]

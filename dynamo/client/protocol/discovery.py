@@ -117,6 +117,23 @@ class RingDiscovery:
         if node.avoided:
             node.failed(now_ms)  # avoid it until it responds, and delay the next probe
 
+    def avoid(self, now_ms: int, names: list[str]) -> list[NodeState]:
+        """Avoid and probe the members that another node reports down, and return the new ones.
+
+        One that has responded recently is left alone: only its peers may be unable to reach it.
+        """
+        members = {} if self.ring is None or self._via else self.ring.by_name
+        nodes = [
+            node
+            for name in names
+            if (node := members.get(name)) is not None and not node.avoided
+            if node.responded_ms < max(0, now_ms - REFRESH_MS)
+        ]
+        for node in nodes:
+            self.probe(now_ms, node)
+            node.silent(now_ms)
+        return nodes
+
     def unanswered(self, now_ms: int, node: NodeState) -> None:
         """Move on to the next seed after a RING request failed."""
         if self.ring is None:

@@ -745,10 +745,14 @@ class Engine(RequestRouter):
         # Compacted here, because such a response comes about once a second.
         self._latencies = self.metrics.compact()
         try:
-            if not self._discovery.learn(now_ms, node, message):
-                return
+            is_changed = self._discovery.learn(now_ms, node, message)
         except Malformed:
             self.stats["malformed"] += 1
+            return
+        if isinstance(message, m.RingIs):
+            for down in self._discovery.avoid(now_ms, message.down):
+                self._shorten_attempts(now_ms, down)
+        if not is_changed:
             return
         if self.ring is None and isinstance(message, m.RingIs):
             self.ring_id = RingId(message.cluster, tag or self.tag)
@@ -760,6 +764,15 @@ class Engine(RequestRouter):
             for op in list(node.blocked_ops):
                 self.route(now_ms, op)  # do not wait for a node that has left
             self.release(node.address)
+
+    def _shorten_attempts(self, now_ms: int, node: NodeState) -> None:
+        """Time out the attempts on a node that is reported down, unless it responds shortly."""
+        due_ms = now_ms + HEDGE_MS_MIN
+        for item in node.waiting.values():
+            op = item.op
+            if op is not None and not op.pin and op.kind is not m.Wait and due_ms < op.retry_at_ms:
+                op.retry_at_ms = due_ms
+                self._wheel.add(op, due_ms)
 
 
 def _is_overwrite(op: Op) -> bool:

@@ -72,11 +72,11 @@ class Permit(Timer):
 
 
 class Interrupt(Timer):
-    """Finishes a timer of another thread or task immediately."""
+    """Finishes a timer, even of another thread or task, or cancels a request."""
 
     __slots__ = ("timer",)
 
-    def __init__(self, timer: Timer) -> None:
+    def __init__(self, timer: Op) -> None:
         super().__init__(0)
         self.timer = timer
 

@@ -145,6 +145,8 @@ class Inspection:
         limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
         if message.known_version >= table.version:
             owners = b""  # the client already has this large table
+        states = self._detector.states()
+        down = [name for name in names if states.get(name) == "down"]
         response = m.RingIs(
             message.req,
             self._ring_name,
@@ -156,6 +158,7 @@ class Inspection:
             members,
             owners,
             limits,
+            down if len(names) - len(down) >= quorum(len(names)) else [],
         )
         self._relay.respond(client, response)
 

@@ -301,6 +301,7 @@ class RingIs(Answer, tag=20):
     members: list[Any]
     owners: bytes
     limits: list[Any]
+    down: list[str] = []  # members that the node considers down, if it reaches a majority
 
 
 class StatusIs(Answer, tag=21):
