@@ -139,7 +139,7 @@ class Cache:
         while True:  # at most twice
             try:
                 values = calls.driver.run(edit(calls, calls.full_key(self._key(key)), increment))
-                if values:  # otherwise it has just expired
+                if values:  # otherwise a retry found it applied, and deleted since
                     return bytes(values[0][VALUE_PAYLOAD][1:])
             except EditRejected as rejection:
                 if not rejection.is_supported:

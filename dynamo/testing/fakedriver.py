@@ -245,9 +245,7 @@ class FakeTransport:
         bucket = groups.split(op.key).bucket
         name, key = bucket.decode(), outcomes.shown_key(op.key)
         payload = op.params.payload if op.kind is m.Put else b""
-        if payload and op.flags & m.EDIT:  # record the value that it produced
-            payload = op.response.values[0][m.VALUE_PAYLOAD] if op.response else b""
-        if payload and op.flags & (m.UPDATE | m.EDIT) == m.UPDATE:
+        if payload and op.flags & m.UPDATE:
             value: Any = describe_update(payload)
         else:
             try:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,32 @@ def test_network_partition_in_a_last_write_wins_bucket(framework: str) -> None:
         for host in isolated, majority:
             expect(host, "/show", [rotated, *leaving], {})
             expect(host, "/show", staying, ADA | {"a": "1", "b": "2"})
+
+
+def test_an_always_available_site_with_a_hot_rate_limit_survives_losing_two_nodes() -> None:
+    pytest.importorskip("django_ratelimit")
+    with dynamo.local(nodes=3) as ring, serve("limited", f"{ring.url}?timeout=10s") as host:
+        cookies = log_in(host, 16)
+
+        def visit(cookie: str, victim: str, visits: int) -> None:
+            for number in range(visits):
+                if (cookie, number) == (cookies[0], visits // 4):
+                    ring.kill(victim)
+                reply = get(host, f"/set:{victim}:{number}", cookie)
+                assert reply.status == 200
+                assert reply.session.items() >= (ADA | {victim: str(number)}).items()
+
+        for victim, visits in ("n1", 40), ("n2", 8):  # each is the primary when it is killed
+            with ThreadPoolExecutor(len(cookies)) as pool:
+                list(pool.map(partial(visit, victim=victim, visits=visits), cookies))
+        fresh = get(host, "/rotate", log_in(host, 1)[0]).cookie
+        expect(host, "/logout", cookies[:1], {})
+        ring.start("n1")
+        ring.start("n2")
+        ring.wait_converged(timeout=60)
+        expect(host, "/show", [fresh], ADA)
+        expect(host, "/show", cookies[:1], {})
+        expect(host, "/show", cookies[1:], ADA | {"n1": "39", "n2": "7"})
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)

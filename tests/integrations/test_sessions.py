@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.client.calls.edits import EditRejected
 from dynamo.core.values.web_session import GRACE_MS, WRAPPER, Field, Record, merge
 from dynamo.examples import websessions
 from dynamo.integrations import sessions
@@ -125,6 +126,12 @@ def test_racing_requests_keep_every_field(ring: Ring) -> None:
 def test_racing_saves_of_a_large_session_add_siblings_only_as_a_last_resort(
     ring: Ring, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """This is how sessions are saved on nodes before 0.5.0."""
+
+    def rejected(*_: Any) -> None:
+        raise EditRejected(is_supported=False)
+
+    monkeypatch.setattr(sessions, "write_fields", rejected)
     monkeypatch.setattr(sessions, "SAVE_ATTEMPTS", attempts)
     kv, large = ring.client(), {"draft": "x" * LARGE_BYTES}
     siblings = []

@@ -86,6 +86,45 @@ def django_app() -> Any:
     return get_wsgi_application()
 
 
+def limited_app() -> Any:
+    """A Django site whose requests share one rate limit, and use the cache and their session."""
+    from django.conf import settings
+    from django.core.cache import cache
+    from django.core.wsgi import get_wsgi_application
+    from django.http import JsonResponse
+    from django.urls import path
+
+    options = {"always_available": True}
+    backend = "dynamo.integrations.django.cache.DynamoCache"
+    settings.configure(
+        SECRET_KEY="test",
+        ALLOWED_HOSTS=["127.0.0.1"],
+        ROOT_URLCONF=__name__,
+        MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+        SESSION_ENGINE="dynamo.integrations.django.sessions",
+        SESSION_COOKIE_NAME="session",
+        DYNAMO_SESSION_OPTIONS=options,
+        CACHES={"default": {"BACKEND": backend, "OPTIONS": options}},
+        LOGGING={
+            "version": 1,
+            "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+            "loggers": {"django.request": {"handlers": ["stderr"]}},
+        },
+    )
+    from django_ratelimit.decorators import ratelimit
+
+    @ratelimit(key=lambda group, request: "everyone", rate="1000000/d")
+    def view(request: Any, steps: str) -> Any:
+        session = request.session
+        cache.set("last path", steps)
+        cache.get_or_set(steps, 1)
+        cache.delete(steps)
+        return JsonResponse(act(steps, session, request.headers, session.flush, session.cycle_key))
+
+    urlpatterns.append(path("<path:steps>", view))
+    return get_wsgi_application()
+
+
 def flask_app(store: Any = None) -> Any:
     from flask import Flask, request, session
 

@@ -10,6 +10,7 @@ a concurrent addition survives.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -25,7 +26,7 @@ from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt as cv
-from dynamo.core.values import packed
+from dynamo.core.values import edits, packed
 
 R = TypeVar("R")
 Change = list[Any]  # a `core.values.crdt` operation; in a remove, the element is unencoded
@@ -180,6 +181,11 @@ _VERBS = {
 
 def describe_update(payload: bytes) -> list[str]:
     """Describe an update for display: ["langs: add 'py'", "logins: increment 1"]."""
+    with suppress(msgspec.ValidationError):
+        edit = edits.decode(payload)
+        if isinstance(edit, edits.Increment):
+            return [f"increment {edit.delta}"]
+        return [f"{name}: save" for name in edit.record.fields]
     lines = []
     for path, verb, *rest in msgspec.msgpack.decode(payload)[1]:
         field = ".".join(name for _, name in path)

@@ -24,11 +24,9 @@ import msgspec
 
 from dynamo.core.base.messages import INVALID, KEEP_TTL, TOO_LARGE, WRONG_TYPE
 from dynamo.core.coordinator.requests import Rejected
-from dynamo.core.values import dvv, web_session
+from dynamo.core.values import dvv, edits, web_session
 from dynamo.core.values.edits import Increment, SessionChange, pack_integer, unpack_integer
 from dynamo.core.values.expiry import with_expiry
-
-_decode = msgspec.msgpack.Decoder(Increment | SessionChange).decode
 
 
 class Edit:
@@ -43,7 +41,7 @@ class Edit:
         default_ttl_ms: int,
     ) -> None:
         try:
-            self._edit: Increment | SessionChange = _decode(payload)
+            self._edit: Increment | SessionChange = edits.decode(payload)
         except (msgspec.DecodeError, RecursionError) as error:
             raise Rejected(INVALID, f"not an edit: {error}") from None
         self._context = context  # what the client has read

@@ -379,12 +379,17 @@ class Fanout:
                 op.has_dot,
             )
 
+    def _edited_values(self, op: PutOperation) -> list[dvv.Value]:
+        """An edit's own result, even if it has been replaced since, then what replicas returned."""
+        stored = sorted(dvv.values_of(dvv.decode(op.obj)), key=dvv.by_age)
+        own = [value for value in stored if not value[dvv.FLAGS] & dvv.TOMBSTONE]
+        return own + [x for x in self._visibility.live_values(op.clock) if x not in own]
+
     def _respond(self, op: PutOperation) -> None:
         op.done = True
         visible = self._visibility.live_values(op.clock) if op.update is None else []
         if op.flags & m.EDIT:
-            visible = self._visibility.visible_values(op.clock, op.last_write_wins)
-            values, own_context = response_values(visible), b""
+            values, own_context = response_values(self._edited_values(op)), b""
         elif visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
             values = response_values(visible)
             covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}

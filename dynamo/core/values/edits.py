@@ -25,6 +25,9 @@ class SessionChange(msgspec.Struct, array_like=True, tag=102):
     record: Record
 
 
+decode = msgspec.msgpack.Decoder(Increment | SessionChange).decode
+
+
 def pack_integer(prefix: bytes, suffix: bytes, number: int) -> bytes | None:
     """Return a number in the form that `Increment` changes, or None if it is too large."""
     if abs(number) > INTEGER_MAX:
