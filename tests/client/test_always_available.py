@@ -102,6 +102,22 @@ def test_a_client_that_reaches_both_sides_uses_the_side_with_a_quorum(five, seco
     assert kv.metrics()["degraded"] == 0
 
 
+def test_by_default_each_side_reads_only_keys_with_two_replicas_there_but_writes_all(five):
+    five.cut()
+    small, large = (five.ring.client(via=node) for node in ("n1", "n5"))
+    assert len(five.by_count[2]) < len(KEYS) / 2
+    assert set(small.get_many(KEYS).failed) == {*five.by_count[0], *five.by_count[1]}
+    assert set(large.get_many(KEYS).failed) == set(five.by_count[2])
+    for kv in small, large:
+        kv.put_many(dict.fromkeys(KEYS, "new"), context=None).check()
+
+
+def test_a_value_that_is_deleted_without_any_replica_returns(five):
+    five.cut().small.delete(five.none)
+    five.heal()
+    assert five.strict[five.none] == ["tea"]
+
+
 def test_a_read_is_degraded_exactly_if_it_lacks_a_quorum(five):
     kv = five.cut().small
     assert (kv.read(five.two).value, kv.read(five.two).degraded) == (["tea"], False)
@@ -261,6 +277,7 @@ ENFORCED = {
     "touch": lambda kv: kv.touch("cart", 60),
     "scan": lambda kv: list(kv.scan()),
     "range": lambda kv: list(kv.group("orders").range()),
+    "watch": lambda kv: kv.watch("cart").poll(30),
     "delete_all": lambda kv: kv.delete_all(),
 }
 
