@@ -29,7 +29,7 @@ from dynamo.core.values.web_session import GRACE_MS, Field, Record, merge
 
 LARGE_BYTES = 64 << 10
 # A read of all replicas gets this fraction of the timeout, because a quorum read can follow it.
-ALL_REPLICAS_SHARE = 4
+ALL_REPLICAS_SHARE = 2
 
 
 class Stored(NamedTuple):

@@ -145,6 +145,17 @@ def test_increments_do_not_raise_while_a_node_stalls(ring, node):
     assert cache_of(ring.client()).get("hits") > 30
 
 
+def test_a_node_that_missed_increments_does_not_reset_the_count(ring):
+    one, other = (cache_of(ring.client(via=node)) for node in ("n1", "n2"))
+    one.set("hits", 0)
+    ring.wait_converged()
+    ring.partition({"n1"})
+    assert [other.incr("hits") for _ in range(5)][-1] == 5
+    ring.advance(0.3)
+    ring.heal()
+    assert one.incr("hits") == 6  # before its hint has been delivered
+
+
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x92\x65\x01", b"\x92\x66\x91\x01"])
 def test_a_malformed_edit_is_rejected(payload):
     response = ManualRing(3).put_payload("n1", payload, m.UPDATE | m.EDIT)

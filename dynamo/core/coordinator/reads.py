@@ -251,6 +251,8 @@ class Reads:
         """Coordinate from hints as a fallback node, because no replica responded."""
         self._target_replicas(op)
         try:
+            if op.flags & m.NO_HINTS:
+                raise unavailable("a check for hints", 1, 0, [])
             if self._me in op.owners:  # it has just become a replica
                 self._coordinate(op)
                 return

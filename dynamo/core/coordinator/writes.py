@@ -298,19 +298,27 @@ class Writes:
         """Store the put, first querying other replicas if this node may be missing data.
 
         A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
-        a missing row would be taken for "no value" and an overwrite would become a sibling.
+        a missing row would be taken for "no value" and an overwrite would become a sibling, and an
+        edit that was not preceded by a read, unless its row is current.
         """
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
         is_retry = attempt > 0 and not op.at_most_once
-        if is_retry or op.mode == AUTO:
+        must_ask = is_retry or (op.flags & EDIT != 0 and not op.context and self._may_be_stale(op))
+        if must_ask or op.mode == AUTO:
             is_synced = self._is_synced_reader(op)
-            if is_retry or not is_synced:
+            if must_ask or not is_synced:
                 others = [name for name in op.ownership.readers if name != self._me]
                 if self._start_id_lookup(op, self._detector.in_order(others), is_synced):
                     return
         self._store_and_replicate(op)
+
+    def _may_be_stale(self, op: PutOperation) -> bool:
+        """Whether other nodes may have coordinated writes to the key since its last one here."""
+        values = dvv.values_of(dvv.decode(self._copy.obj(op.storage_key, op.is_owner)))
+        since_ms = self._turn.wall_ms - self._config.replica_timeout_ms
+        return not any(value[dvv.STAMP_MS] > since_ms for value in values)
 
     @staticmethod
     def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
