@@ -2,7 +2,8 @@
 
 A payload is a codec tag followed by the encoded value (see `codec`). Nothing is decoded, so values
 from custom codecs or newer releases pass through unchanged. These reads do not update the client's
-read contexts.
+read contexts. Only `entry`, `rewrite` and `resolve` obey `always_available`, because bulk jobs
+need a quorum.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dynamo.client.api.blocking import Bucket
 from dynamo.client.calls import operations
 from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
-from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of
+from dynamo.client.calls.responses import Identical, merge_crdt_siblings, response_of, with_degraded
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import Context
@@ -27,6 +28,7 @@ from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.outcomes import rename_option
 from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
@@ -86,6 +88,13 @@ def lenient(bucket: Bucket[Any]) -> Bucket[Any]:
     return bucket
 
 
+def _bulk_response(op: Op) -> Any:
+    """Return a response, or raise its error without suggesting `always_available`."""
+    if op.error is not None:
+        rename_option(op.error, "")
+    return response_of(op)
+
+
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
@@ -130,7 +139,7 @@ class Raw:
         op = self._calls.get_op(full, self._calls.deadline_ms(), ReadArgs(r))
         op.size += weight_bytes
         yield op
-        return StoredKey.of(response_of(op))
+        return StoredKey.of(_bulk_response(op))
 
     def put(
         self,
@@ -156,7 +165,7 @@ class Raw:
         mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
         op = self._calls.put_op(full, self._calls.deadline_ms(), params, context or b"", mode)
         yield op
-        response: m.WithValues = response_of(op)
+        response: m.WithValues = _bulk_response(op)
         return response
 
     def run(self, flow: Flow[T]) -> T:
@@ -167,25 +176,28 @@ class Raw:
     def entry(self, key: Any) -> tuple[Entry[Any], list[Stored]]:
         """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
         calls, began = self._calls, logical_time()
-        op = self._driver.run_op(calls.get_op(calls.full_key(key), self._calls.deadline_ms()))
+        op = calls.get_op(calls.full_key(key), calls.deadline_ms(), flags=calls.availability)
+        op = self._driver.run_op(op)
         return operations.entry_of(calls, key, began, op), StoredKey.of(response_of(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""
-        full = self._calls.full_key(key)
+        full, flags = self._calls.full_key(key), m.NO_TTL | self._calls.availability
         response = self.run(
-            self.put(full, value.payload, context, 0, False, value.expires_ms, m.NO_TTL)
+            self.put(full, value.payload, context, 0, False, value.expires_ms, flags)
         )
         assert isinstance(response, m.PutOk), "only IF_SAME can cause a conflict"
         siblings = self._calls.decode_all(key, response.values)
         written = None if siblings else Context(response.context)
-        return Written(written, siblings, response.acked, dict(response.stand_ins))
+        fallbacks = dict(response.stand_ins)
+        return Written(written, siblings, response.acked, fallbacks, bool(response.degraded))
 
     def resolve(self, key: Any, value: Any, context: Context) -> Written:
         """Replace the versions in `context` with a new value, and keep their expiry."""
-        return self.run(
-            operations.put_keeping_expiry(self._calls, key, value, context, self._write)
-        )
+        flow = operations.put_keeping_expiry(self._calls, key, value, context, self._write)
+        written, degraded = self.run(with_degraded(flow))
+        written.degraded = degraded  # also if only the expiry was read without a quorum
+        return written
 
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""

@@ -16,7 +16,7 @@ from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.core.quorum.levels import quorum
+from dynamo.core.quorum.levels import is_degradable, quorum
 
 _FINAL: dict[int, type[errors.OperationError]] = {
     m.TOO_LARGE: errors.ValueTooLarge,
@@ -43,6 +43,8 @@ NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
 OLD_READ = (
     "If the ring was recreated, a read made before then is of another ring: read the key again"
 )
+_DEGRADE_HINT = ". With {}, unconditional reads and writes use the nodes that respond"
+_PYTHON_HINT = _DEGRADE_HINT.format("always_available=True")
 STALLED_MS_MIN = 200  # shorter delays are ordinary scheduling noise
 
 
@@ -123,9 +125,27 @@ def _lower(op: Op) -> str:
 
 def _elsewhere(op: Op) -> str:
     """The hint for when too few replicas are reachable."""
+    option = _PYTHON_HINT if _could_degrade(op) else ""
     if op.kind in (m.Get, m.Range):
-        return f"Only replicas of the key can serve a read: try {_lower(op)}again later"
-    return f"Try {_lower(op)}again later"
+        return f"Only replicas of the key can serve a read: try {_lower(op)}again later{option}"
+    return f"Try {_lower(op)}again later{option}"
+
+
+def _could_degrade(op: Op) -> bool:
+    """Whether `always_available` is off, and would apply to this operation."""
+    if op.kind not in (m.Get, m.Put) or op.flags & m.ALWAYS_AVAILABLE:
+        return False
+    # Only a read that precedes a conditional write takes a place in its key's queue.
+    is_conditional = op.ticket is not None if op.kind is m.Get else op.flags & m.IF_SAME
+    if is_conditional and not op.flags & m.MODIFY:
+        return False
+    return is_degradable(op.levels[0], op.flags)
+
+
+def rename_option(error: errors.DynamoError, option: str) -> None:
+    """Make an error's hint suggest `option` instead of `always_available`, or nothing for ""."""
+    if error.hint:
+        error.hint = error.hint.replace(_PYTHON_HINT, option and _DEGRADE_HINT.format(option))
 
 
 def lacks_groups(op: Op, failed: m.Failed) -> bool:
