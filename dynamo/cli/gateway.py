@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo import web
-from dynamo.cli.common.shared import Shell, command
+from dynamo.cli.common.shared import ALWAYS_AVAILABLE, Shell, command
 
 if TYPE_CHECKING:
     from dynamo.gateway.access import Tokens
@@ -60,6 +60,7 @@ FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 )
 @click.option("--tls-cert", type=FILE, help="Serve HTTPS with this PEM certificate chain.")
 @click.option("--tls-key", type=FILE, help="PEM private key, unless it is in --tls-cert.")
+@ALWAYS_AVAILABLE
 def gateway(
     shell: Shell,
     host: str,
@@ -99,9 +100,10 @@ def gateway(
         else:
             shell.print(url)
             sys.stdout.flush()
-        run_workers(
-            GatewaySettings(shell.url, shell.timeout, tokens, hosts, tls).run, listener, workers
+        settings = GatewaySettings(
+            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available
         )
+        run_workers(settings.run, listener, workers)
 
 
 def _hosts(host: str, allowed: tuple[str, ...]) -> list[str]:

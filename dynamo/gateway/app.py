@@ -71,9 +71,14 @@ class Gateway(BaseRoute):
         call = Call(self.worker, client, query, _headers(scope), receive)
         try:
             with request_scope():  # one caller's reads must not affect another's writes
-                return await operation.handler(call)
+                response = await operation.handler(call)
+        except DynamoError as error:
+            response = http_error(error).response()
         finally:
             self.worker.buffered.release(call.buffered)
+        if call.degraded:
+            response.raw_headers.append((b"dynamo-degraded", b"true"))
+        return response
 
 
 def _headers(scope: Scope) -> dict[bytes, bytes]:
@@ -93,11 +98,13 @@ class GatewaySettings:
     tokens: Tokens | None
     hosts: Collection[str]
     tls: dict[str, Any]
+    always_available: bool | None = None
 
     def run(self, listener: socket) -> None:
         """Serve until SIGINT or SIGTERM."""
+        options = {"timeout": self.timeout, "always_available": self.always_available}
         gateway = Gateway(
-            lambda key: connect_async(self.url, key=key, timeout=self.timeout),
+            lambda key: connect_async(self.url, key=key, **options),
             self.tokens,
             self.hosts,
         )

@@ -33,6 +33,7 @@ async def post(call: Call) -> Response:
     with deadline(limits.WORK_S_MAX):
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
     results = [run.outcomes[index] for index in range(len(steps))]
+    call.degraded = any(outcome.degraded is True for outcome in results)
     failed = sum(outcome.error is not UNSET for outcome in results)
     return json_response(schemas.Outcomes(results=results, failed=failed))
 
@@ -100,9 +101,10 @@ class _BatchRun:
 
     async def _write(self, write: Write) -> Outcome:
         written = await write.apply(self._view)
+        degraded = written.degraded or UNSET
         if written.context is None:
-            return Outcome(status=204, siblings=len(written.siblings))
-        return Outcome(status=204, context=written.context.to_token())
+            return Outcome(status=204, siblings=len(written.siblings), degraded=degraded)
+        return Outcome(status=204, context=written.context.to_token(), degraded=degraded)
 
     async def _get(self, key: SortKey) -> Outcome:
         self._check_size()
@@ -110,7 +112,9 @@ class _BatchRun:
         self._check_size()
         self._bytes += sum(map(len, entry.siblings))
         status = 409 if entry.conflict else 200 if entry.exists else 404
-        return Outcome(status=status, entry=values.entry_json(entry))
+        return Outcome(
+            status=status, entry=values.entry_json(entry), degraded=entry.degraded or UNSET
+        )
 
     def _check_size(self) -> None:
         if self._bytes >= limits.RESPONSE_BYTES_MAX:

@@ -31,9 +31,12 @@ class WorkerState:
 
 
 class Call:
-    """A request's parsed parts. `view` is its bucket or group, with its consistency levels."""
+    """A request's parsed parts. `view` is its bucket or group, with its consistency levels.
 
-    __slots__ = ("buffered", "headers", "query", "receive", "view", "worker")
+    A handler sets `degraded` if its response depends on an operation that lacked a quorum.
+    """
+
+    __slots__ = ("buffered", "degraded", "headers", "query", "receive", "view", "worker")
 
     def __init__(
         self,
@@ -49,6 +52,7 @@ class Call:
         self.headers = headers
         self.receive = receive
         self.buffered = 0
+        self.degraded = False
         bucket = query["bucket"].decode(errors="surrogateescape")  # the client rejects non-UTF-8
         view: AsyncBucket[bytes] = client._derived(name=bucket)
         if options := {name: query[name] for name in parameters.OPTIONS if name in query}:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from dynamo.client.calls import changes
+from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.results import Entry
 from dynamo.client.errors import WrongType
 from dynamo.client.formatting import value_json
@@ -35,8 +36,9 @@ def _value(entry: Entry[bytes], kind: int, value: object) -> Response:
 
 async def increment(call: Call) -> Response:
     body = await call.json(schemas.Increment)
-    await call.view.counter(call.key(), ttl=call.query.get("ttl")).increment(body.increment)
-    return Response(None, 204)
+    collected: list[changes.Change] = []
+    changes.CounterChanges([], collected.extend).increment(body.increment)
+    return await _update(call, cv.COUNTER, collected)
 
 
 async def update_set(call: Call) -> Response:
@@ -45,6 +47,10 @@ async def update_set(call: Call) -> Response:
     collector = changes.SetChanges([], collected.extend)
     collector.discard(*body.remove)
     collector.add(*body.add)
-    flow = changes.update(call.view._calls, call.key(), cv.SET, collected, call.query.get("ttl"))
-    await call.view._driver.run(flow)
+    return await _update(call, cv.SET, collected)
+
+
+async def _update(call: Call, kind: int, collected: list[changes.Change]) -> Response:
+    flow = changes.update(call.view._calls, call.key(), kind, collected, call.query.get("ttl"))
+    _, call.degraded = await call.view._driver.run(with_degraded(flow))
     return Response(None, 204)

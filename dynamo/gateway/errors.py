@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from dynamo.client import errors
+from dynamo.client.protocol.outcomes import rename_option
 from dynamo.web.responses import HttpError
 
 # The first match wins. Any other error is a 503.
@@ -21,6 +22,7 @@ STATUSES: dict[type[Exception], int] = {
 
 def http_error(error: errors.DynamoError) -> HttpError:
     """Return the response for a failed call: 504 exactly if a write may have been applied."""
+    rename_option(error, "?always_available=true")
     if error.maybe_applied:
         status = 504
     else:

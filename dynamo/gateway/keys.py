@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ from starlette.responses import Response
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.operations import put_keeping_expiry
+from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.results import Entry, Written, etag_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.deadlines import deadline
@@ -24,6 +26,7 @@ from dynamo.gateway.waiting import Changed, conditional_get
 from dynamo.web.responses import HttpError, json_response
 
 ABSENT = etag_of(b"", [])  # the etag of every key without a value
+DEGRADED_POLL_S = 1.0
 
 
 # --- reads ----------------------------------------------------------------------------------------
@@ -38,8 +41,18 @@ async def get(call: Call) -> Response:
 async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Response:
     """Read or watch the request's key, and add its metadata to the response."""
     key = call.key()
+    view = call.view if call.header(b"if-match") is None else _strict(call.view)
+
+    async def current() -> Entry[bytes]:
+        entry = await view.read(key)
+        call.degraded = entry.degraded
+        return entry
 
     async def watch(known: Entry[bytes], changed: Changed) -> Entry[bytes]:
+        while call.degraded:  # the client's watch needs a quorum
+            await asyncio.sleep(DEGRADED_POLL_S)
+            if changed(known := await current()):
+                return known
         states = call.view.watch(key, after=known)
         while not changed(entry := await anext(states)):
             pass
@@ -52,7 +65,12 @@ async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Respo
             response.raw_headers.append((b"dynamo-expires-at", b"%.3f" % entry.expires_at))
         return response
 
-    return await conditional_get(call, lambda: call.view.read(key), watch, with_metadata)
+    return await conditional_get(call, current, watch, with_metadata)
+
+
+def _strict(view: AsyncBucket[bytes]) -> AsyncBucket[bytes]:
+    """Return a view for checking conditions, which need a quorum."""
+    return view.with_options(always_available=False) if view._calls.availability else view
 
 
 def _value(entry: Entry[bytes]) -> Response:
@@ -99,7 +117,7 @@ class Write(NamedTuple):
         except PreconditionFailed:
             raise conditions.failed(view._calls.has_switched_ring()) from None
         with deadline(view._calls.options.timeout_ms / 1000):
-            return await self._apply_to_any_match(view)
+            return await self._apply_to_any_match(_strict(view))
 
     async def _apply_to_any_match(self, view: AsyncBucket[bytes]) -> Written:
         """Several versions meet the conditions, so losing a race is a reason to check again."""
@@ -121,7 +139,9 @@ class Write(NamedTuple):
         if self.keep_ttl:
             options = WriteArgs(ttl=self.ttl)
             flow = put_keeping_expiry(view._calls, self.key, self.payload, context, options, etag)
-            written: Written = await view._driver.run(flow)
+            written: Written
+            written, degraded = await view._driver.run(with_degraded(flow))
+            written.degraded = degraded  # also if only the expiry was read without a quorum
             return written
         return await view.put(self.key, self.payload, context=context, if_match=etag, ttl=self.ttl)
 
@@ -149,6 +169,7 @@ async def _write(call: Call, payload: bytes | None) -> Response:
     ttl, keep_ttl = call.query.get("ttl"), call.query.get("keep_ttl", False)
     write = Write(call.key(), payload, context, call.conditions(), ttl, keep_ttl)
     written = await write.apply(call.view)
+    call.degraded = written.degraded
     if written.context is None:
         return Response(None, 204, {"Dynamo-Siblings": str(len(written.siblings))})
     return Response(None, 204, {"Dynamo-Context": written.context.to_token()})

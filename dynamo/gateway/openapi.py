@@ -44,6 +44,7 @@ RESPONSE_HEADERS = {
     "Dynamo-Context": "The causal context to send with the next write of this key.",
     "Dynamo-Expires-At": "The Unix time at which the value expires, if it has a TTL.",
     "Dynamo-Siblings": "The number of values, if concurrent ones remain after the write.",
+    "Dynamo-Degraded": "`true` if `always_available` allowed a response without a quorum.",
 }
 REFERENCE = "#/components/schemas/{name}"
 BINARY = {"type": "string", "format": "binary"}
@@ -112,6 +113,10 @@ def _responses(operation: ApiOperation, conditional: bool) -> Json:
         success["headers"] = {name: _header(RESPONSE_HEADERS[name]) for name in names}
     if conditional and is_read:
         responses["304"] = {"description": "Nothing has changed."}
+    if "always_available" in operation.parameters:
+        degraded = {"Dynamo-Degraded": _header(RESPONSE_HEADERS["Dynamo-Degraded"])}
+        for response in (success, responses["304"], responses["409"]) if is_read else (success,):
+            response["headers"] = response.get("headers", {}) | degraded
     if operation.response is VALUE:
         responses["404"]["headers"] = responses["409"]["headers"] = success["headers"]
         responses["409"]["content"] = _content(schemas.Conflict)

@@ -100,6 +100,10 @@ PARAMETERS = {
     "pw": _level("How many acknowledgements must come from primary replicas."),
     "sloppy": _flag("Whether fallback nodes count toward the consistency level."),
     "durable": _flag("Whether nodes must sync the write to disk before they acknowledge it."),
+    "always_available": _flag(
+        "Whether to use the nodes that respond if the ring's default quorum is unreachable. "
+        "If-Match, If-None-Match on a write, explicit levels and `durable` are still enforced."
+    ),
     "timeout": _duration("How long to wait for the nodes, such as `2s`.", limits.WORK_S_MAX),
     "ttl": _duration("The time until the value expires, such as `3600` or `1h`.", limits.TTL_S_MAX),
     "keep_ttl": _flag("Whether to keep the key's expiry, or its absence, unless `ttl` is given."),
@@ -121,7 +125,7 @@ PARAMETERS = {
     ),
 }
 # Those that become options of the client.
-READ_OPTIONS = ("r", "pr", "sloppy", "timeout")
+READ_OPTIONS = ("r", "pr", "sloppy", "always_available", "timeout")
 OPTIONS = (*READ_OPTIONS, "w", "pw", "durable")
 
 

@@ -24,6 +24,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
+from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.parsing import parse_duration, parse_level
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ class Shell:
         self.command = ""  # as typed behind `dynamo`
         self.bucket_name: str | None = None  # from --bucket
         self.group: str | bytes | None = None  # from --group
+        self.always_available: bool | None = None  # from --always-available; None: as in the URL
+        self.degraded = False  # a result lacked a quorum
 
     @property
     def url(self) -> str | None:
@@ -102,6 +105,15 @@ class Shell:
         else:
             show.draw(what, stderr=True)
 
+    def note_degraded(self, degraded: bool) -> None:
+        """Record whether a result lacked a quorum, and warn about the first that did."""
+        if degraded and not self.degraded:
+            self.degraded = True
+            self.notify(
+                "Warning: this result is degraded, because too few nodes responded for a quorum. "
+                "A read may be stale, and a write may be stored on only one node."
+            )
+
     def fail(self, error: Exception, more: dict[str, Any]) -> None:
         """With --json, print an error object with additional fields to stderr."""
         if self.json:
@@ -123,7 +135,7 @@ class Shell:
 
     def bucket(self, name: str | None, **options: Any) -> Bucket[Any]:
         """The bucket of that name, or the URL's, on a new client. With --group, that group."""
-        kv = self.connection.client(**options)
+        kv = self.connection.client(always_available=self.always_available, **options)
         bucket = kv.bucket(name) if name is not None else kv
         return bucket if self.group is None else bucket.group(self.group)
 
@@ -310,10 +322,18 @@ def command(
                 shell.command = path.partition(" ")[2]
                 shell.bucket_name = given.get("bucket")
                 shell.group = given.pop("key_group", None)
+                option = "--always-available" if "always_available" in given else ""
+                shell.always_available = given.pop("always_available", None)
                 token = suggest.running.set(shell)
                 if shell.group is not None:
                     key_types.warn_of_keys(shell)
-                code = function(shell, **given)
+                try:
+                    code = function(shell, **given)
+                except QuorumUnavailable as error:
+                    from dynamo.client.protocol.outcomes import rename_option
+
+                    rename_option(error, option)
+                    raise
                 # After an error, it stays set for the message that `dispatch` prints.
                 suggest.running.reset(token)
                 return code
@@ -358,6 +378,12 @@ def group(
 KEY = click.argument("key", type=show.KeyText(), metavar="KEY")
 BUCKET = click.option(
     "-b", "--bucket", metavar="NAME", help="Bucket to use. Default: the URL's bucket."
+)
+ALWAYS_AVAILABLE = click.option(
+    "--always-available/--no-always-available",
+    default=None,
+    help="If the ring's default quorum is unreachable, use the nodes that respond and mark the "
+    "result as degraded. Default: the URL's always_available, or off.",
 )
 GROUP = click.option(
     "-g",

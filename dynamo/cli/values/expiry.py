@@ -8,7 +8,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Shell, command
+from dynamo.cli.common.shared import ALWAYS_AVAILABLE, BUCKET, DURATION, GROUP, KEY, Shell, command
 from dynamo.client.errors import ConflictError, KeyMissing
 from dynamo.client.formatting import key_json
 from dynamo.core.base.sort_keys import SortKey
@@ -18,14 +18,19 @@ from dynamo.core.base.sort_keys import SortKey
 @KEY
 @BUCKET
 @GROUP
+@ALWAYS_AVAILABLE
 def ttl(shell: Shell, key: SortKey, bucket: str | None) -> int:
     """Print the seconds until KEY expires, or "never".
 
     The exit code is 4 if the key has no value.
     """
-    remaining_s = shell.bucket(bucket).ttl(key)
+    view = shell.bucket(bucket)
+    try:
+        remaining_s = view.ttl(key)
+    finally:  # also if the key has no value
+        shell.note_degraded(view.metrics()["degraded"] > 0)
     if shell.json:
-        shell.emit({"key": key_json(key), "ttl": remaining_s})
+        shell.emit({"key": key_json(key), "ttl": remaining_s, "degraded": shell.degraded})
     else:
         shell.print("never" if remaining_s is None else str(math.ceil(remaining_s)))
     return exits.OK

@@ -10,7 +10,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Level, Shell, command
+from dynamo.cli.common.shared import ALWAYS_AVAILABLE, BUCKET, GROUP, KEY, Level, Shell, command
 from dynamo.client.formatting import (
     duration_text,
     entry_text,
@@ -54,6 +54,7 @@ EXPLAIN = click.option("--explain", is_flag=True, help="Print a trace of the req
 @GROUP
 @R
 @SLOPPY
+@ALWAYS_AVAILABLE
 @EXPLAIN
 @click.option("--raw", is_flag=True, help="Print text or bytes exactly as stored.")
 def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any) -> int:
@@ -63,6 +64,7 @@ def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any
     exits with 6. Write a binary key as b64: followed by its base64 encoding.
     """
     entry = shell.bucket(bucket).read(key, **levels)
+    shell.note_degraded(entry.degraded)
     if shell.json:
         shell.emit(_entry_fields(key, entry) | trace_json(entry.trace))
     elif entry.conflict:
@@ -88,6 +90,7 @@ def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any
 @GROUP
 @R
 @SLOPPY
+@ALWAYS_AVAILABLE
 def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> int:
     """List the concurrent values of KEY, newest first, and the context that replaces them.
 
@@ -96,6 +99,7 @@ def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> i
     from dynamo.client.api.raw import lenient
 
     entry = lenient(shell.bucket(bucket)).read(key, **levels)
+    shell.note_degraded(entry.degraded)
     if shell.json:
         shell.emit(_entry_fields(key, entry))
     elif entry.exists:
@@ -114,6 +118,7 @@ def _entry_fields(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
         "stamps": entry.stamps,
         "etag": entry.etag,
         "expires_at": entry.expires_at,
+        "degraded": entry.degraded,
     }
 
 
@@ -164,7 +169,7 @@ def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[
     shell.print()
     shell.print(show.text(("context ", "dim"), entry.context.to_token()))
     if entry.conflict:
-        shell.notify("\n" + resolution_commands(key, bucket))
+        shell.notify("\n" + resolution_commands(key, bucket, shell.always_available))
 
 
 def sibling_table(values: list[Any], stamps: list[float]) -> Any:
@@ -181,11 +186,14 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
     return show.table(columns, rows)
 
 
-def resolution_commands(key: SortKey, bucket: str | None) -> str:
+def resolution_commands(
+    key: SortKey, bucket: str | None, always_available: bool | None = None
+) -> str:
     """Suggest commands that resolve a conflict."""
     word = suggest.key(key)
+    options = {"bucket": bucket, "always_available": always_available}
     return (
-        f"Keep one:      {suggest.command('resolve', word, pick=1, bucket=bucket)}\n"
-        f"Write another: {suggest.command('resolve', word, value='VALUE', bucket=bucket)}\n"
+        f"Keep one:      {suggest.command('resolve', word, pick=1, **options)}\n"
+        f"Write another: {suggest.command('resolve', word, value='VALUE', **options)}\n"
         f"See why:       {suggest.command('explain', word, bucket=bucket)}"
     )

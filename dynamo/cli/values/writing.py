@@ -18,7 +18,16 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Level, Shell, command
+from dynamo.cli.common.shared import (
+    ALWAYS_AVAILABLE,
+    BUCKET,
+    DURATION,
+    GROUP,
+    KEY,
+    Level,
+    Shell,
+    command,
+)
 from dynamo.cli.values.reading import (
     EXPLAIN,
     SLOPPY,
@@ -91,6 +100,7 @@ DURABLE = click.option(
 @W
 @SLOPPY
 @DURABLE
+@ALWAYS_AVAILABLE
 @EXPLAIN
 @click.option(
     "--ttl", type=DURATION, metavar="TIME", help="Expire the value after TIME: 30s, 10m, 24h."
@@ -134,6 +144,7 @@ def put(
 @W
 @SLOPPY
 @DURABLE
+@ALWAYS_AVAILABLE
 @EXPLAIN
 def delete(shell: Shell, key: Key, bucket: str | None, token: str | None, **levels: Any) -> int:
     """Delete KEY. Deleting a missing key is not an error.
@@ -203,6 +214,7 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
 @CONTEXT
 @W
 @DURABLE
+@ALWAYS_AVAILABLE
 def resolve(
     shell: Shell,
     key: Key,
@@ -227,24 +239,32 @@ def resolve(
     context = None if token is None else _context(token)
     if pick is not None:
         entry, values = Raw(view).entry(key)
-        _check_pick(key, bucket, entry, pick, context)
+        shell.note_degraded(entry.degraded)
+        _check_pick(shell, key, entry, pick, context)
         if len(entry.siblings) < 2:
             return _nothing_to_resolve(shell, key, bucket, entry)
         write = partial(Raw(view, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
     else:
         content = parse_value(value or "", kind)
-        context = context or view.read(key).context
+        if not context:
+            entry = view.read(key)
+            shell.note_degraded(entry.degraded)
+            context = entry.context
         write = partial(Raw(view, **levels).resolve, key, content, context)
     return _write(shell, key, bucket, write, siblings_code=exits.CONFLICT)
 
 
-def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, context: Any) -> None:
+def _siblings_command(shell: Shell, key: Key) -> str:
+    return suggest.command("siblings", suggest.key(key), always_available=shell.always_available)
+
+
+def _check_pick(shell: Shell, key: Key, entry: Entry[Any], pick: int, context: Any) -> None:
     name = key_text(key)
     if context is not None and entry.context != context:
         raise Refused(
             f"{name} has changed since that context was read, so sibling {pick} may be a "
             "different value",
-            hint=f"List the siblings again: {suggest.command('siblings', suggest.key(key))}",
+            hint=f"List the siblings again: {_siblings_command(shell, key)}",
         )
     if entry.siblings and pick > len(entry.siblings):
         count = plural(len(entry.siblings), "value")
@@ -253,7 +273,7 @@ def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, cont
 
 def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry[Any]) -> int:
     if shell.json:
-        shell.emit(_result(key, entry.context.to_token(), [], {}))
+        shell.emit(_result(key, entry.context.to_token(), [], {}) | {"degraded": shell.degraded})
     elif entry.exists:
         shell.notify(f"{key_text(key)} has one value: there is nothing to resolve.")
     else:
@@ -319,20 +339,20 @@ def _write(
         written = write()
     except ConflictError as conflict:
         return _report_conflict(shell, key, bucket, conflict)
+    shell.note_degraded(written.degraded)
     token = written.context.to_token() if written.context is not None else None
     if shell.json:
         siblings = [value_json(value) for value in written.siblings]
         shell.emit(
             _result(key, token, written.acked_by, written.stand_ins)
-            | {"siblings": siblings}
+            | {"siblings": siblings, "degraded": shell.degraded}
             | trace_json(written.trace)
         )
     else:
         shell.print(_acknowledgements(written))
         if written.siblings:
             shell.notify(
-                f"The key now has {len(written.siblings)} siblings: "
-                f"{suggest.command('siblings', suggest.key(key))}"
+                f"The key now has {len(written.siblings)} siblings: {_siblings_command(shell, key)}"
             )
         print_trace(shell, written.trace)
     return siblings_code if written.siblings else exits.OK
@@ -381,5 +401,5 @@ def _report_conflict(shell: Shell, key: Key, bucket: str | None, conflict: Confl
         f"{done or 'Nothing was written.'}\n"
     )
     shell.notify(sibling_table(conflict.siblings, []))
-    shell.notify("\n" + resolution_commands(key, bucket))
+    shell.notify("\n" + resolution_commands(key, bucket, shell.always_available))
     return code
