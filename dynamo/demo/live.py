@@ -27,6 +27,7 @@ from dynamo.demo.ring import (
     ActionUnavailable,
     DemoRing,
     StatusReply,
+    Trial,
     cart_text,
     names_text,
 )
@@ -75,6 +76,7 @@ class DemoController:
         self._has_siblings = self._shown = False
         self._cart: tuple[str, ...] = ()
         self._cart_note = ""
+        self._trials: tuple[Trial, ...] = ()
         self._checked, self._lost = "", 0
         self._done: frozenset[str] = frozenset()
         self._threads = [
@@ -130,6 +132,7 @@ class DemoController:
             checked=self._checked,
             cart=self._cart,
             cart_note=self._cart_note,
+            trials=self._trials,
             has_siblings=self._has_siblings,
             shown=self._shown,
             settled=not self._diverged.is_set(),
@@ -299,8 +302,15 @@ class DemoController:
             f"{name}: {' '.join(names)}" for name, names in zip(SIDE_NAMES, SIDES, strict=True)
         )
         self._add_event(f"The network is partitioned. {shown}", sc.BAD)
+        self._try_small_side(always_available=False)
+
+    def _try_small_side(self, always_available: bool) -> None:
+        trial = self._demo_ring.try_small_side(always_available)
+        self._trials += (trial,)
+        self._add_event(f"Side A updates: {trial.text}.", sc.BAD if trial.failed else sc.GOOD)
 
     def _write_sides(self) -> None:
+        self._try_small_side(always_available=True)
         sides = self._demo_ring.write_sides()
         self._has_siblings, self._shown = True, False
         for name, side in zip(SIDE_NAMES, sides, strict=True):
@@ -313,6 +323,7 @@ class DemoController:
     def _heal(self) -> None:
         self._fault_ended_at = time.monotonic()
         self._demo_ring.heal()
+        self._trials = ()
         self._add_event("The network has recovered, and the replicas are syncing.")
 
     def _switch(self) -> None:

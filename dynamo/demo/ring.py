@@ -14,11 +14,12 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import dynamo
+from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.api.blocking import Client
 from dynamo.client.calls.converged import unpack_owners
 from dynamo.client.calls.results import Written
-from dynamo.client.errors import DynamoError
+from dynamo.client.errors import DynamoError, OperationError
 from dynamo.demo.records import Records, batches
 from dynamo.demo.traffic import CITIES, Traffic
 from dynamo.net.addresses import Address
@@ -31,6 +32,8 @@ CART = "cart:7"
 INITIAL_CART = ["tea"]
 # Items that the two sides add, one pair per network partition. The cart is then reset.
 CART_ITEMS = (("milk", "jam"), ("bread", "honey"), ("rice", "figs"))
+# The carts that a client of the small side updates. They expire, so that no siblings accumulate.
+TRIAL_CARTS, TRIAL_TTL_S = 20, 60
 LOAD_BATCH = 250
 LOAD_TRIES = 5
 CALL_S = 5.0
@@ -52,6 +55,21 @@ class SideWrite(NamedTuple):
     value: list[str]
     acked_by: list[str]
     fallbacks: dict[str, str]
+
+
+class Trial(NamedTuple):
+    """The outcome of updating carts through the small side of a network partition."""
+
+    always_available: bool
+    failed: int
+    total: int = TRIAL_CARTS
+
+    @property
+    def text(self) -> str:
+        if self.always_available:
+            succeeded = self.total - self.failed
+            return f"{succeeded} of {self.total} succeeded with always_available=True"
+        return f"{self.failed} of {self.total} failed by default"
 
 
 class DemoRing:
@@ -164,11 +182,6 @@ class DemoRing:
             self.down = tuple(other for other in self.down if other != name)
         return names
 
-    def split(self) -> list[SideWrite]:
-        """Partition the network, write the cart on both sides, and return the two writes."""
-        self.partition()
-        return self.write_sides()
-
     def partition(self) -> None:
         """Read the cart for `write_sides`, then partition the network."""
         if self.sides:
@@ -178,6 +191,25 @@ class DemoRing:
         self._shared_cart = self._cart_before()
         self.sides = SIDES
         self.ring.partition(*SIDES)
+
+    def try_small_side(self, always_available: bool) -> Trial:
+        """Update carts with a client that reaches only the small side of the network partition."""
+        small, large = SIDES
+
+        def is_detected() -> bool:
+            states = [state for name, state in self.statuses().items() if name in small]
+            return all(state["peers"].get(name) == "down" for state in states for name in large)
+
+        wait_until(is_detected, CALL_S, 0.1)  # until then, each failure would take a timeout
+        failed = 0
+        with self.ring.client(small[0], timeout=CALL_S, always_available=always_available) as kv:
+            carts = kv.bucket("carts", merge=dynamo.merge.union)
+            for number in range(TRIAL_CARTS):
+                try:
+                    carts.modify(str(number), lambda cart: [*cart, "tea"], [], ttl=TRIAL_TTL_S)
+                except OperationError:
+                    failed += 1
+        return Trial(always_available, failed)
 
     def write_sides(self) -> list[SideWrite]:
         """Add a different item to the cart on each side of the network partition."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from dynamo.demo.ring import Trial
 from dynamo.demo.traffic import IDLE, NOTHING, Counts, Rate
 
 UP, STARTING, BEHIND, SILENT, KILLED = "up", "starting", "catching up", "no response", "killed"
@@ -58,6 +59,7 @@ class Scene:
     checked: str = ""
     cart: tuple[str, ...] = ()
     cart_note: str = ""
+    trials: tuple[Trial, ...] = ()  # of the current network partition
     has_siblings: bool = False  # the cart has unresolved siblings
     shown: bool = False  # the user has seen all values of the cart
     settled: bool = True  # the replicas have converged
@@ -94,7 +96,8 @@ def _during_fault(scene: Scene) -> Advice | None:
     if scene.split:
         return Advice(
             "h",
-            "Both sides accepted a write to cart:7. Heal the network partition to see the result.",
+            "Side A needed always_available to read without a quorum. Both sides changed cart:7. "
+            "Heal the network.",
         )
     if len(scene.down) > 1:
         names = " and ".join((", ".join(scene.down[:-1]), scene.down[-1]))

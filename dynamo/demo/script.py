@@ -165,20 +165,33 @@ class Scenario:
         demo_ring, transcript = self._demo_ring, self._transcript
         before = self._mark()
         began = time.monotonic()
-        sides = demo_ring.split()
+        demo_ring.partition()
         shown = "   |   ".join(" ".join(names) for names in SIDES)
         transcript.print(f"Network partition:   {shown}   Neither side can reach the other.")
+        default = demo_ring.try_small_side(always_available=False)
+        transcript.check(
+            default.failed > 0,
+            f"A client that reaches only {names_text(SIDES[0])} updates carts: {default.text}, "
+            "because a read needs 2 of a key's 3 replicas.",
+        )
+        available = demo_ring.try_small_side(always_available=True)
+        transcript.check(
+            not available.failed,
+            f"It tries again: {available.text}, which uses the nodes that respond.",
+        )
+        sides = demo_ring.write_sides()
         for names, side in zip(SIDES, sides, strict=True):
             transcript.print(
                 f"{names_text(names)} accept {CART} = {cart_text(side.value)}{_stored_by(side)}"
             )
         time.sleep(max(0.0, FAULT_S - (time.monotonic() - began)))
         counts = demo_ring.traffic.counts().since(before)
-        self._check_load("During the network partition,", counts)
+        self._check_load("For the background load, which reaches both sides,", counts)
         self.results["partition"] = {
             "sides": [list(names) for names in SIDES],
             "key": CART,
             "written": [side.value for side in sides],
+            "small_side": [default._asdict(), available._asdict()],
             **_counts_json(counts),
         }
 

@@ -63,22 +63,23 @@ def _during_fault(scene: Scene) -> Step | None:
         return Step(
             "restart",
             f"{names_text(scene.down)} are down",
-            "A write needs any two connected nodes. A read needs two of the key's three replicas, "
-            "so some reads now fail.",
+            "By default, a write needs any two connected nodes. A read needs two of the key's "
+            "three replicas, so some reads now fail.",
         )
     if scene.split and scene.has_siblings:
         return Step(
             "heal",
             "Both sides accepted a write",
-            "This is the CAP trade-off. A strongly consistent store would have rejected one of the "
-            "writes. dynamo stays available instead, so the two sides now disagree about the cart.",
+            "With always_available=True, the small side uses the nodes that respond, even without "
+            "a quorum. The price is that reads may be stale: the sides now disagree about cart:7.",
         )
     if scene.split:
         return Step(
             "write",
             "The network is partitioned",
-            "The two sides cannot reach each other, but clients can reach both. What happens if a "
-            "customer on each side adds an item to the same shopping cart?",
+            "A read needs two of a key's three replicas, so many cart updates fail for a client "
+            "that reaches only n1 and n2. Next, retry them with always_available=True, and change "
+            "cart:7 on both sides.",
         )
     if scene.down:
         return Step(
@@ -148,6 +149,7 @@ class Tour:
             "nodes": [node._asdict() for node in scene.nodes],
             "sides": SIDES,
             "split": scene.split,
+            "trials": [{"text": trial.text, "failed": trial.failed} for trial in scene.trials],
             "counts": scene.counts._asdict(),
             "key": CART,
         }

@@ -72,7 +72,7 @@ def lines(scene: Scene, width: int, height: int) -> list[Text]:
         top += _beside(nodes, NODES_WIDTH, ring)
     else:
         top += [*nodes, *gap, *ring]
-    top += [*gap, *_load(scene, width), _cart(scene), Text()]
+    top += [*gap, *_load(scene, width), _cart(scene), _trials(scene)]
     words = [*_words(), Text()] if height >= TALLER and width >= 110 else []
     bottom = [*gap, *words, *_advice(scene, width), *gap, _keys(width), *_connect(scene)]
     room = height - len(top) - len(bottom)
@@ -223,6 +223,16 @@ def _cart(scene: Scene) -> Text:
         text.append("   |   " if number else "", QUIET)
         text.append(value, SIDE_STYLES[number % 2] if len(scene.cart) > 1 else "")
     return text.append(f"   ({scene.cart_note})" if scene.cart_note else "", QUIET)
+
+
+def _trials(scene: Scene) -> Text:
+    """Draw the outcomes of the updates on the small side of a network partition."""
+    text = _label("side A" if scene.trials else "")
+    for trial in scene.trials:
+        option = "always_available=True" if trial.always_available else "default"
+        text.append(f"{option}: ")
+        text.append(f"{trial.failed} of {trial.total} failed   ", BAD if trial.failed else GOOD)
+    return text
 
 
 # --- the lower half ---------------------------------------------------------------------------

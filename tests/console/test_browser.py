@@ -86,7 +86,9 @@ def test_the_whole_demo_by_keyboard(page, installed):
 
         press(page, "Partition the network", then="The network is partitioned")
         expect(region(page, "Findings")).to_contain_text("n1 n2 | n3 n4 n5")
+        expect(demo.locator(".trials .bad")).to_contain_text("of 20 failed by default")
         press(page, "Write on both sides", then="Both sides accepted")
+        expect(demo.locator(".trials .good")).to_contain_text("20 of 20 succeeded")
         expect(carts).to_have_text(["tea, milk", "tea, jam", "tea, jam"])
         assert_fits(page)
         follow(page, "Inspect cart:7")

@@ -23,6 +23,7 @@ from rich.console import Console
 from dynamo.demo import records
 from dynamo.demo import scene as sc
 from dynamo.demo.live import DemoController
+from dynamo.demo.ring import Trial
 from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
 from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, TrafficLog
 from dynamo.demo.view import View
@@ -131,6 +132,7 @@ def killed(**changes: object) -> Scene:
 def split(**changes: object) -> Scene:
     nodes = tuple(node._replace(side=int(node.name > "n2")) for node in NODES)
     carts = ("[tea, milk]", "[tea, jam]")
+    changes.setdefault("trials", (Trial(False, 13), Trial(True, 0)))
     return moment(nodes=nodes, cart=carts, settled=False, has_siblings=True, **changes)
 
 
@@ -244,6 +246,8 @@ def test_scripted_demo_passes_and_cleans_up(tmp_path):
         "hints",
         "caught up",
         "Network partition",
+        "of 20 failed by default",
+        "20 of 20 succeeded with always_available=True",
         "[tea, jam]  and  [tea, milk]",
         "siblings",
         "Resolved",
@@ -269,6 +273,8 @@ def test_scripted_demo_json_report(tmp_path):
     assert facts["kill"]["hints"] > 0
     assert facts["kill"]["writes"] > 0
     assert facts["kill"]["hints_left"] == 0
+    default, available = facts["partition"]["small_side"]
+    assert default["failed"] > available["failed"] == 0
     assert facts["partition"]["siblings"] == [["tea", "jam"], ["tea", "milk"]]
     assert facts["partition"]["resolved"] == [["tea", "milk", "jam"]]
     assert facts["load"]["lost"] == []
@@ -423,6 +429,8 @@ def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path)
     on_screen.until(r"press  p ")
     on_screen.press("p")
     on_screen.until(r"Partitioning the network|The network is partitioned")
+    on_screen.until(r"default: [1-9]\d* of 20 failed")
+    on_screen.until(r"always_available=True: 0 of 20 failed")
     on_screen.until(r"Side B wrote cart:7 = \[tea, jam\]")
     on_screen.until(r"press  h ")
     on_screen.press("h")

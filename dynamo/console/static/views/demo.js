@@ -38,11 +38,13 @@ export function render(demo, data) {
     h("div.story",
       h("div.narration", { "aria-live": "polite" }, h("h1", step.title), h("p", step.text)),
       network(demo, data?.cart),
+      smallSide(demo),
       h("p.progress",
         h("span", { role: "status" }, swatch(busy || refused ? "warn" : last.tone || "info"),
           busy ? `${busy}…` : refused || last.text),
         h("a", { href: href("key", { key: demo.key }) }, `Inspect ${demo.key}`))),
     h("div.load",
+      h("p.note", "Background load, which reaches all running nodes"),
       stats(
         ["Writes", number(counts.writes)],
         ["Failed requests", number(counts.failed), counts.failed ? "warn" : "good"],
@@ -56,6 +58,13 @@ function network({ nodes, sides, split, key }, cart) {
     nodes.map((node, i) => side.includes(node.name) && nodeTile(node, i, key, cart)));
   return h("div.network", { class: split && "split" },
     left, h("div.divider", split && h("span", "partition")), right);
+}
+
+function smallSide({ trials, sides }) {
+  return h("p.trials", { "aria-live": "polite" }, trials.length > 0 && [
+    `Cart updates through ${sides[0].join(" and ")}:`,
+    trials.map(({ text, failed }) => badge(failed ? "bad" : "good", text)),
+  ]);
 }
 
 function nodeTile({ name, state, hints_pending: hints }, index, key, cart) {
