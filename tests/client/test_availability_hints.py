@@ -10,6 +10,7 @@ ALLOWED = {
     "get": lambda kv: kv.get("cart"),
     "put": lambda kv: kv.put("cart", []),
     "delete": lambda kv: kv.delete("cart"),
+    "modify": lambda kv: kv.modify("list", lambda items: [*items, 1], []),
     "increment": lambda kv: kv.counter("visits").increment(),
 }
 
@@ -33,7 +34,7 @@ def test_the_option_is_suggested_if_it_helps(kv, call):
     ALLOWED[call](kv)
 
 
-@pytest.mark.parametrize("call", sorted(ENFORCED.keys() - {"pr", "pw", "watch"}))
+@pytest.mark.parametrize("call", sorted(ENFORCED.keys() - {"pr", "pw"}))
 def test_the_option_is_not_suggested_for_calls_that_never_degrade(kv, call):
     entry = kv.read("cart")
     calls = ENFORCED | {

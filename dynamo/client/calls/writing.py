@@ -317,7 +317,7 @@ def modify(
 
     flags = calls.conditional_availability
     # `newest` would discard the values that a degraded read could not see.
-    if calls.availability and not flags and merges.newest not in (chosen, calls.merge):
+    if not flags and merges.newest not in (chosen, calls.merge):
         flags = calls.availability | m.MODIFY
     params = calls.put_params(options, flags=flags | m.RESERVE)
     can_merge = chosen is not merges.raise_

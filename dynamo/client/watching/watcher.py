@@ -31,6 +31,7 @@ from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
 from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.outcomes import rename_option
 from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Permit, Timer, Wait
 from dynamo.client.watching.subscriptions import Subscriptions
 from dynamo.client.watching.versions import Version
@@ -295,6 +296,7 @@ class Watcher:
         op = yield calls.get_op(full, calls.deadline_ms(), self._read_options)
         op = yield from calls.fresh(full, op)
         if op.error is not None:
+            rename_option(op.error, "")  # a watch needs a quorum even with always_available
             raise op.error
         version = self._versions.get(full)
         if version is None:
