@@ -300,6 +300,24 @@ def test_a_logout_without_any_replica_wins_over_a_rotation(five, seconds):
     assert Request(large, rotated) == {}
 
 
+def test_a_save_succeeds_if_its_replicas_become_unreachable_after_its_read(five):
+    ring, small, elsewhere = five
+    keys = iter(lambda: Request(small).save(**ADA), None)
+    key = next(key for key in keys if elsewhere("sessions", key))
+    request = Request(small, key)
+
+    def save():
+        flow = request.stored.save(request | {"a": 1})
+        yield next(flow)
+        ring.partition({"n1"})
+        yield from flow
+
+    request.stored.run(save())
+    ring.heal()
+    ring.wait_converged()
+    assert Request(small, key) == ADA | {"a": 1}
+
+
 def test_a_rotation_in_a_healthy_ring_is_verified_immediately(five):
     _, kv, _ = five
     request = Request(kv, Request(kv, Request(kv).save(**ADA)).rotate())

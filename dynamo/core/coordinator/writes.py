@@ -57,6 +57,7 @@ from dynamo.core.base.messages import (
     TOO_MANY_SIBLINGS,
     UNREAD,
     UPDATE,
+    WRONG_TYPE,
     Malformed,
 )
 from dynamo.core.base.node_context import NodeContext
@@ -502,6 +503,8 @@ class Writes:
         # After forwarding the put, this node cannot promise that nothing was done: the replica may
         # be slow rather than down.
         code, silent = (TIMED_OUT, list(op.owners)) if op.maybe_applied else (refusal.code, [])
+        if op.flags & EDIT and refusal.code == WRONG_TYPE:
+            code = WRONG_TYPE  # an edit may be repeated, so let the client write the value itself
         required = refusal.required or op.quorum.w
         self.replies.fail(
             op.client,
