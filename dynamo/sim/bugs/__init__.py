@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo.sim.bugs import (
+    available,
     clients,
     clones,
     conditions,
@@ -60,6 +61,7 @@ BUGS: dict[str, InjectedBug] = {
         watches,
         expiry,
         slow_links,
+        available,
     )
     for bug in module.bug.entries
 }

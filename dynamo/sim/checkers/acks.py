@@ -1,7 +1,11 @@
 """Checks each write acknowledgement against the disks before the client receives it (I12).
 
 A put acknowledged at level W, or a write that supersedes it, must be on W disks. A durable put must
-also be synced. A disk that has lost data since the put began is assumed to have held it.
+also be synced. A disk that has lost data since the put began is assumed to have held it. A
+degraded put needs one disk.
+
+A put that counts as overwritten is never stored. It must be a plain put, and its response must
+cover another plain put that was sent after it began and is on those disks instead (I23).
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
+from dynamo.core.values.context import peek
 from dynamo.sim.checkers.disks import DotChecker, clock_of
 from dynamo.sim.checkers.oracle import OK, Write
 from dynamo.sim.checkers.world_view import WorldView
@@ -28,6 +33,8 @@ class AckChecker:
     def __init__(self, world: WorldView) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
+        # Key -> each plain put with its last request, and when that was sent.
+        self._plain: dict[bytes, dict[Write, tuple[m.Put, int]]] = {}
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
@@ -35,6 +42,22 @@ class AckChecker:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
         w = self._needed(put.key, put.w)
         self._puts[client, put.req] = (write, put, w)
+        if write.plain:
+            self._plain.setdefault(put.key, {})[write] = put, self._world.now_ms
+
+    def overwriters(self, write: Write, context: bytes) -> dict[Write, m.Put]:
+        """Return the puts that can have overwritten one whose response has this context (I23)."""
+        versions = peek(context)
+        others = {
+            other: put
+            for other, (put, sent_ms) in self._plain.get(write.key, {}).items()
+            if sent_ms >= write.begun_ms and other is not write and other.delete == write.delete
+            if any(versions.get(actor, 0) >= n for actor, n in self._dots_of(put.put_id))
+        }
+        if not write.plain or not others:
+            why = "no plain put was sent after it began" if write.plain else "it is based on a read"
+            self._world.oracle.accuse("I23", write.key, f"{write} counts as overwritten, but {why}")
+        return others
 
     def _needed(self, key: bytes, asked: int) -> int:
         """Return how many disks must hold a put, given its partition's current replicas."""
@@ -49,8 +72,10 @@ class AckChecker:
             return
         world = self._world
         write, put, w = self._puts[client, message.req]
-        key, put_id, flags = put.key, put.put_id, put.flags
+        key, flags = put.key, put.flags
+        stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
         w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
+        w = 1 if message.degraded else w
         durable = bool(flags & m.DURABLE)
         storage_key = ring.storage_key(key, world.config.partitions)
         ownership = world.table.ownerships[partition_of_storage_key(storage_key)]
@@ -61,15 +86,19 @@ class AckChecker:
         if flags & m.SLOPPY or ownership.ver != FIRST_VER:
             names += [name for name in world.hosts if name not in owners]
         disks: list[str] = []
+
+        def has_put(disk: Disk) -> bool:
+            return any(self._has(disk, storage_key, each.put_id, durable) for each in stored)
+
         for name in names:
             host = world.hosts[name]
             lost = host.lost_ms >= write.begun_ms
-            if lost or self._has(host.disk, storage_key, put_id, durable):
+            if lost or has_put(host.disk):
                 disks.append(name)
                 if len(disks) >= w:
                     return
         for alias, host in world.clones.hosts.items():
-            if host.node is not None and self._has(host.disk, storage_key, put_id, durable):
+            if host.node is not None and has_put(host.disk):
                 disks.append(alias)
         world.oracle.on_disks(write, w, disks)
 

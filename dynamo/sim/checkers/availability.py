@@ -13,6 +13,9 @@ violation if all of these conditions hold:
     enough time       each attempt can wait for a silent replica, there is an attempt for each
                       unresponsive node, and no timeout is shorter than the response takes
 
+A request that may degrade needs only one node, which for a get must be a synced replica, and only
+two attempts. So does a whole `modify` with a default, which needs no replica.
+
 "Overloaded", "too many siblings" and "disk full" are correct responses at their limits, as is
 rejecting an invalid request. (A put that meets full tables is reported as a timeout if an earlier
 attempt may have been applied.)
@@ -27,7 +30,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.degraded import may_degrade
 from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
 
 VALID_ERRORS = (
@@ -63,10 +68,13 @@ class AvailabilityChecker(Checker):
         )
 
     def answered(self, client: EngineEndpoint, op: Op) -> None:
+        if op.kind in (m.Put, m.Get, m.Range):
+            self.check(client, op, op.started_ms, op.kind is m.Put)
+
+    def check(self, client: EngineEndpoint, op: Op, started_ms: int, is_write: bool) -> None:
+        """Check the last operation of a read or write that began at `started_ms`."""
         world = self.world
-        if op.kind not in (m.Put, m.Get, m.Range):
-            return
-        if world.changed_ms + self._settle_ms > op.started_ms:
+        if world.changed_ms + self._settle_ms > started_ms:
             return
         if op.response is not None:
             if any(host.node is None for host in world.hosts.values()):
@@ -74,23 +82,25 @@ class AvailabilityChecker(Checker):
             return
         if op.error is None or isinstance(op.error, VALID_ERRORS) or client.engine.ring is None:
             return
+        if isinstance(op.error, errors.WrongType) and op.flags & m.EDIT:
+            return  # the client makes the change itself
         if op.maybe_applied and has_tiny_tables(world.config):
             return
-        if op.started_ms < world.thawed_ms + CLOCK_RECOVERY_MS:
+        if started_ms < world.thawed_ms + CLOCK_RECOVERY_MS:
             return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
             return
         reachable = self._within_reach(client.name)
         if reachable is None:
             return
-        if op.at_most_once and len(reachable) < len(world.hosts):
+        is_pinned = op.at_most_once and (op.maybe_applied or not may_degrade(op))
+        if is_pinned and len(reachable) < len(world.hosts):
             return  # an update waits only for the node that it was sent to (T4)
         reachable = [name for name in reachable if world.census.inside(name)]
         if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
             return
-        if self._had_time(op, len(world.hosts) - len(reachable)) and self._are_enough(
-            op, reachable
-        ):
+        silent = len(world.hosts) - len(reachable)
+        if self._had_time(op, started_ms, silent) and self._are_enough(op, is_write, reachable):
             self.oracle.accuse(
                 "I13",
                 op.key,
@@ -118,21 +128,30 @@ class AvailabilityChecker(Checker):
                 return None
         return reachable
 
-    def _had_time(self, op: Op, silent: int) -> bool:
+    def _had_time(self, op: Op, started_ms: int, silent: int) -> bool:
         world = self.world
-        time_ms = min(op.deadline_ms - op.started_ms, world.config.timeout_ms_max)
+        time_ms = min(op.deadline_ms - started_ms, world.config.timeout_ms_max)
         if world.config.replica_timeout_ms < 2 * world.trip_ms:
             return False  # replicas time out before they can respond
         needed_ms = 3 * world.config.replica_timeout_ms + 6 * world.trip_ms + SLACK_MS
+        if self._degrades(op):
+            silent = min(silent, 1)
         return op.tries > silent and time_ms // op.tries >= needed_ms
 
-    def _are_enough(self, op: Op, reachable: list[str]) -> bool:
+    @staticmethod
+    def _degrades(op: Op) -> bool:
+        if op.kind is m.Range or not may_degrade(op):
+            return False
+        return not (op.flags & m.MODIFY and op.key.startswith(lww.PREFIX))
+
+    def _are_enough(self, op: Op, is_write: bool, reachable: list[str]) -> bool:
         config, world = self.world.config, self.world
         partition = partition_of(op.key, config.partitions)
         owners = world.table.owners(partition)
         there = [name for name in owners if name in reachable]
         asked, strictly = op.levels
-        if op.kind is not m.Put:
+        asked = 1 if self._degrades(op) else asked
+        if not is_write:
             ready = [name for name in there if self._counts(name, partition)]
             r = self._level(asked, config.r, len(owners))
             pr = self._level(strictly, 0, len(owners)) if strictly else 0
@@ -155,3 +174,8 @@ class AvailabilityChecker(Checker):
         if asked == m.ALL:
             return owners
         return quorum(owners) if asked == m.QUORUM else min(asked or own or quorum(owners), owners)
+
+
+def availability_checker(world: WorldView) -> AvailabilityChecker:
+    """Return a world's availability checker."""
+    return next(checker for checker in world.judges if isinstance(checker, AvailabilityChecker))

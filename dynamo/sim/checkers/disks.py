@@ -13,6 +13,8 @@ in `oracle`.
     OwnershipChecker     I10 I11    see `ownership`
     CrdtChecker          I7 I8      see `crdts`
     LwwChecker           I1 I4 I5   see `lww`
+    DegradedChecker      I22        see `degraded`
+    EditChecker          I24        see `edits`
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, int
 from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.crdts import CrdtChecker
+from dynamo.sim.checkers.degraded import DegradedChecker
+from dynamo.sim.checkers.edits import EditChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
@@ -511,7 +515,7 @@ class LimitChecker(Checker):
             if left:
                 self.oracle.accuse("I15", b"", f"{name} is idle but still holds {left}")
         for client in self.world.clients.values():
-            waiting = getattr(client, "session", None)
+            waiting = getattr(client, "engine", None)
             if waiting is not None and (waiting.in_flight or waiting.queued_bytes):
                 self.oracle.accuse(
                     "I15",
@@ -530,6 +534,7 @@ class LimitChecker(Checker):
             "bytes": node.operations.bytes_held,
             "hints on the wire": len(node.hint_delivery._in_flight),
             "walks": _walks(node.exchange),
+            "keys with waiting puts": len(node.reservations.waiting),
         }
         return {what: count for what, count in left.items() if count}
 
@@ -544,4 +549,6 @@ CHECKERS: tuple[type[Checker], ...] = (
     OwnershipChecker,
     CrdtChecker,
     LwwChecker,
+    DegradedChecker,
+    EditChecker,
 )

@@ -54,6 +54,8 @@ class Write:
         "opaque",
         "past",
         "payload",
+        "plain",
+        "requests",
         "status",
         "strict",
         "uid",
@@ -75,11 +77,13 @@ class Write:
         self.status = OPEN
         self.payload: bytes | None = None  # the exact bytes, if they are compared
         self.strict = False  # W replicas acknowledged it
-        self.frail = False  # it requested too few replicas to survive the loss of a disk
+        self.frail = False  # it requested or reached too few disks to survive the loss of one
         self.mortal = False  # it carries a time to live
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it
         self.change = ""  # the first write of the `modify` call that it is an attempt of
+        self.plain = False  # its application overwrote the key without reading it
+        self.requests = 0  # sent by its client, in all rounds
         self.attempts = 1
         self.anew = False  # it got two dots in one attempt, though no disk lost it (`DotChecker`)
 

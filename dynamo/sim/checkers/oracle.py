@@ -40,7 +40,8 @@ Violations are reported under these ids, each checked in whole or in part:
   I11  whole    a departed node never rejoins and owns nothing at rest; incarnations and boot
                 counters increase; peers detect a rolled-back disk; if two processes with one name
                 reach the ring, only one serves
-  I12  whole    a put is on W disks when it is acknowledged, and synced if it requested that
+  I12  whole    a put is on W disks when it is acknowledged, or on one if it is degraded, and
+                synced if it requested that
   I13  whole    an operation finishes by its deadline, and succeeds if enough nodes were reachable
                 throughout (`availability`)
   I14  whole    every response and commit has exactly the bytes that were written; no record is
@@ -54,6 +55,13 @@ Violations are reported under these ids, each checked in whole or in part:
   I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
   I20  part     `modify` keeps a key's expiry or its absence, see `expiry`
   I21  part     a session accepts the loss of a version exactly if it was purged, also with `via=`
+  I22  whole    only default levels degrade, a degraded response says so, and only a synced replica
+                reports a missing key (`degraded`); conditional calls and a `modify` that would
+                discard values never degrade (`undegraded`)
+  I23  whole    only a plain put counts as overwritten, by one that was sent after it began
+                (`acks`); without faults, hot plain puts take three requests and leave one value
+  I24  part     an edit never drops or shortens a revocation marker; without faults, each cache
+                increment counts once (`edits`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

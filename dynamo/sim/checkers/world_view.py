@@ -56,6 +56,7 @@ class WorldView(Protocol):
     broke_ms: int
     broken: ViolationSnapshot | None
     buries: bool
+    faultless: bool
     config: Config
     network: Network
     oracle: Oracle

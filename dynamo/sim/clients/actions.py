@@ -4,6 +4,7 @@ read      read a key
 modify    read, then write with that context (occasionally an older one)
 blind     write without a context, creating a sibling
 auto      overwrite the current value without reading it
+storm     `auto` on a key that all clients write, but with no other action
 save      read once, then write repeatedly; other clients' writes must survive
 change    conditional write; retry on the current value if it has changed
 remove    read, then delete with that context
@@ -18,6 +19,7 @@ borrow    write with another client's context token, occasionally a corrupt one 
           another key
 set       add an element to a set stored as siblings, merged like `dynamo.merge.union`
 extend    add such an element through `kv.modify`; see `modifying`
+amend     `extend` a key that other actions overwrite
 count, tag, fill
           update a CRDT counter, set or map; see `updates`
 last      read and write in a last-write-wins bucket; see `updates`
@@ -27,6 +29,10 @@ rewrite, cycle
           modify keys that expire, and write them again after their purge; see `expiry`
 row, range
           write a key of an ordered group, and read a range of it; see `groups`
+guard, discard
+          calls that never degrade; see `undegraded`
+increment, session
+          edit a cache integer or a web session; see `edits`
 repeat    put the same value twice, as a retry does; see `repeats`
 quit      exit the application with operations in flight, and restart it
 """
@@ -44,11 +50,13 @@ from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
+from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
+from dynamo.sim.clients.undegraded import discard, guard
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import BLANK, KnownState, Lane, PutResult, SimClient, strict
 
@@ -58,6 +66,8 @@ BORROWED_MAX = 32
 DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 CHANGES_MAX = 6
+STORM_MS = 300  # how long all clients write the same key; only its last writes are checked at rest
+PUT_REQUESTS_MAX = 3  # of a plain put in a ring without faults
 SCANNED_PARTITIONS_MAX = (
     64  # a scan queries every replica of every partition; more would swamp the rest
 )
@@ -108,6 +118,16 @@ def blind(client: SimClient) -> Lane:
 
 def auto(client: SimClient) -> Lane:
     yield from client.replace(shared(client), client.rng.random() < 0.1)
+
+
+def storm(client: SimClient) -> Lane:
+    put = yield from client.replace(full(f"storm{client.world.now_ms // STORM_MS}"))
+    write, siblings = put.write, put.known.payloads if put.known else []
+    if client.world.faultless and (
+        put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
+    ):
+        text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
+        client.oracle.accuse("I23", write.key, text)
 
 
 def save(client: SimClient) -> Lane:
@@ -358,10 +378,17 @@ ACTIONS: dict[str, Action] = {
     "cycle": cycle,
     "row": write_row,
     "range": read_range,
+    "storm": storm,
+    "amend": lambda client: add_by_modify(client, shared(client)),
+    "guard": lambda client: guard(client, shared(client)),
+    "discard": discard,
+    "increment": increment,
+    "session": session,
 }
 # The buckets whose properties an action needs.
 BUCKETS = {
     "last": (lww.BUCKET, lww.LAST_WRITE_WINS),
+    "discard": (lww.BUCKET, lww.LAST_WRITE_WINS),
     "clear_newest": (NEWEST_BUCKET, lww.LAST_WRITE_WINS),
     "rewrite": (TTL_BUCKET, WITH_DEFAULT_TTL),
 }

@@ -12,6 +12,8 @@ from dynamo.client.merge import union
 from dynamo.client.options import Options
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.sim.clients.client_profiles import OWN_LEVELS, Levels
 from dynamo.sim.cluster.world import World
 
 STRICT_READ = ReadArgs(r="quorum", pr="quorum", sloppy=False)
@@ -59,12 +61,16 @@ class ManualDriver:
 class SimulatedCalls(CallContext):
     """A call context whose keys are full keys, and whose siblings are merged by union."""
 
+    levels = OWN_LEVELS  # of its reads
+
     def __init__(self, world: World, options: Options, coder: ValueCoder) -> None:
         super().__init__(ManualDriver(), WorldClock(world), options, coder, union, b"")
 
 
 class StrictReadCalls(SimulatedCalls):
     """Reads with a strict quorum, whatever the options for writes."""
+
+    levels = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
 
     def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ, flags: int = 0) -> Op:
         return super().get_op(full, until, STRICT_READ, flags)

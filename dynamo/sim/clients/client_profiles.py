@@ -68,6 +68,7 @@ class ClientProfile:
     durable: float = 0.0  # share of puts that require every counted replica to sync
     mortal: float = 0.0  # share of puts with a time to live
     hasty: float = 0.0  # share of operations that are cancelled before they finish
+    always_available: bool = False
 
 
 # Puts and gets per second from all clients of a default seed. It is slightly above the target of

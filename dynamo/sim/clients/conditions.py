@@ -27,14 +27,14 @@ from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.history import FAIL, OK, Write
-from dynamo.sim.clients.call_contexts import StrictReadCalls
+from dynamo.sim.clients.call_contexts import SimulatedCalls, StrictReadCalls
 from dynamo.sim.clients.modifying import SimulatedBucket
-from dynamo.sim.clients.workload import CODEC, KnownState, Lane, Levels, SimClient
+from dynamo.sim.clients.workload import CODEC, KnownState, Lane, SimClient
 
 Steps = Generator[list[Op], None, None]
 
 BUCKET, NEWEST_BUCKET = b"race", b"race-newest"
-STRICT = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
+STRICT = StrictReadCalls.levels
 STATES = ("absent", "live", "live", "overwritten", "deleted", "expired")
 VERBS = ("add", "put", "delete", "touch")
 SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
@@ -56,8 +56,10 @@ class ConditionalCalls(StrictReadCalls):
 class Call(SimulatedBucket):
     """One call: the bucket that its flow uses, and a record of what it read and wrote."""
 
-    def __init__(self, client: SimClient, verb: str) -> None:
-        super().__init__(client, ConditionalCalls)
+    def __init__(
+        self, client: SimClient, verb: str, kind: type[SimulatedCalls] = ConditionalCalls
+    ) -> None:
+        super().__init__(client, kind)
         self.verb = verb
         self.succeeded: bool | None = None  # None if it raised an error
         self.reads: dict[bytes, list[KnownState]] = {}
@@ -86,17 +88,20 @@ class Call(SimulatedBucket):
         """Send one request and report it to the oracle."""
         client = self._client
         op.ticket = None  # race as separate processes would, without the client's per-key queue
+        self.ops.append(op)
+        known = None
         if op.kind is m.Get:
-            known = yield from client.look(op, STRICT)
-            if known is not None:
-                self.reads.setdefault(op.key, []).append(known)
+            known = yield from client.look(op, self.calls.levels)
         elif op.kind is m.Put:
             write = self._begin(op)
             self.puts.append((op, write))
             yield [op]
-            client.on_written(op, write, False)
+            put = client.on_written(op, write, False)
+            known = put.known if put.conflict else None
         else:
             yield [op]
+        if known is not None:
+            self.reads.setdefault(op.key, []).append(known)
 
     def _begin(self, op: Op) -> Write:
         client, reads = self._client, self.reads[op.key]

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dynamo.client.calls import ranges
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import ReadArgs
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
@@ -18,6 +19,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
+from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.scans import OPTIONS, fetch
 from dynamo.sim.clients.workload import Lane, SimClient
 
@@ -69,13 +71,17 @@ def read_range(client: SimClient) -> Lane:
     walk = ranges.RangeWalk(
         query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
     )
+    if client.habit.always_available:  # at the default R, which must not degrade
+        calls = SimulatedBucket(client).calls
+        calls.group_prefix = query.head
+        walk = calls.range(span, query.limit, ReadArgs(pr="quorum"))
     began_ms = world.now_ms
     items: list[ScannedKey] = []
     try:
         while not walk.complete and world.now_ms < client.until_ms:
             for ops in fetch(walk):
                 if ops and ops[0].kind is m.Range and rng.random() < ANY_COORDINATOR:
-                    ops[0].pin = rng.choice(list(world.hosts))
+                    ops[0].pin = client.habit.via or rng.choice(list(world.hosts))
                 yield ops
             items += iter(walk.take, None)
     except DynamoError:

@@ -13,10 +13,13 @@ from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
+from dynamo.sim.checkers import lww
+from dynamo.sim.checkers.availability import availability_checker
+from dynamo.sim.checkers.degraded import may_degrade
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.call_contexts import SimulatedCalls
-from dynamo.sim.clients.workload import CODEC, OWN_LEVELS, KnownState, Lane, SimClient
+from dynamo.sim.clients.workload import BLANK, CODEC, OWN_LEVELS, KnownState, Lane, SimClient
 
 
 def elements(payload: bytes) -> list[str]:
@@ -34,11 +37,16 @@ class SimulatedBucket:
     def __init__(self, client: SimClient, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
         habit = client.habit
         options = Options(
-            sloppy=habit.sloppy, timeout_ms=habit.timeout_ms, tries=habit.tries, via=habit.via
+            sloppy=habit.sloppy,
+            timeout_ms=habit.timeout_ms,
+            tries=habit.tries,
+            via=habit.via,
+            always_available=habit.always_available,
         )
         self.calls = kind(client.world, options, self)
         self._client = client
         self._is_change = False
+        self.ops: list[Op] = []  # the requests of its call
         self.tries: list[str] = []  # writes of the function's results; others merge siblings
 
     def change(self, held: list[str]) -> list[str]:
@@ -62,13 +70,16 @@ def add_by_modify(client: SimClient, key: bytes, view: SimulatedBucket | None = 
     view = view or SimulatedBucket(client)
     flow = modify(view.calls, key, view.change, [])
     known: KnownState | None = None  # from the last response
+    began_ms = client.world.now_ms
     try:
         while True:
             op = next(flow)
             if op.kind == PAUSE:
                 client.submit(op, lambda _: None)
-            elif op.kind == m.Get:
-                known = yield from client.look(op, OWN_LEVELS)
+                continue
+            view.ops.append(op)
+            if op.kind == m.Get:
+                known = (yield from client.look(op, OWN_LEVELS)) or BLANK
             else:
                 write = _write_of(client, op, known)
                 if write.uid in view.tries:
@@ -76,10 +87,13 @@ def add_by_modify(client: SimClient, key: bytes, view: SimulatedBucket | None = 
                 yield [op]
                 known = client.on_written(op, write, False).known
                 client.world.mark("set modified")
-            if op.kind != PAUSE and op.response is None and op.error is None:
+            if op.response is None and op.error is None:
                 flow.close()  # cancelled
-    except (StopIteration, DynamoError):
+    except StopIteration:
         pass
+    except DynamoError:
+        if may_degrade(op) and not key.startswith(lww.PREFIX):
+            availability_checker(client.world).check(client, op, began_ms, is_write=True)
 
 
 def _write_of(client: SimClient, op: Op, known: KnownState | None) -> Write:
@@ -91,4 +105,7 @@ def _write_of(client: SimClient, op: Op, known: KnownState | None) -> Write:
         assert known is not None, "a write must follow a read"
         write = client.oracle.begin_write(op.key, uid, known.seen, client.world.now_ms)
         write.payload = payload
+        history = client.oracle.of(op.key)
+        if op.params.ttl_ms and any(other.mortal for other in history.writes):
+            history.note_mortal(write)  # it keeps their expiry
     return write

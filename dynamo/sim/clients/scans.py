@@ -18,7 +18,8 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.sim.checkers.crdts import PREFIX
+from dynamo.sim.checkers import crdts, edits
+from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
@@ -41,13 +42,15 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     walk = ScanWalk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
+    if client.habit.always_available or client.habit.via:  # the default R must not degrade
+        walk = SimulatedBucket(client).calls.scan_full_keys(prefix, None, None, False)
     scanned: list[bytes] = []
     try:
         while not walk.complete:
             yield from fetch(walk)
             while (item := walk.take()) is not None:
                 scanned.append(item.full)
-                if item.full.startswith((PREFIX, REPEATS_PREFIX)):
+                if item.full.startswith((crdts.PREFIX, edits.PREFIX, REPEATS_PREFIX)):
                     continue
                 uids = oracle.payloads(
                     item.full, item.response.values, f"to a scan by {client.name}"

@@ -30,7 +30,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
-from dynamo.sim.checkers.history import FAIL, INFO, OK, Write
+from dynamo.sim.checkers.history import FAIL, INFO, OK, Write, bits_of
 from dynamo.sim.checkers.history import Seen as Bits
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict
@@ -107,6 +107,7 @@ class SimClient(Caller):
     ) -> None:
         super().__init__(name, world, rng, profile.via)
         self.habit = profile
+        self._availability = m.ALWAYS_AVAILABLE if profile.always_available else 0
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
         self.oracle = world.oracle
         self.last = ""  # loner: its last write, if that was acknowledged
@@ -274,8 +275,19 @@ class SimClient(Caller):
     def _note_alone(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""
         if op.response is not None and isinstance(op.response, m.PutOk) and not op.response.values:
-            write = self.oracle.writes[op.waiter]
-            self._left_alone[op.key, op.response.context] = write.bit | write.past
+            at = op.key, op.response.context
+            covered = self._covered(self.oracle.writes[op.waiter], op.response)
+            self._left_alone[at] = self._left_alone.get(at, 0) | covered
+
+    def _covered(self, write: Write, response: m.PutOk) -> Bits:
+        """Return what the context of a put's response covers, apart from any siblings."""
+        if not response.overwritten:
+            return write.bit | write.past
+        self.world.mark("put overwritten" if write.requests else "put overwritten in its client")
+        # Like a conflict, this discards its context, unless another attempt was stored with it.
+        self.oracle.further(write, 0, (), write.attempts > 1, 0)
+        self.oracle.of(write.key).perhaps |= write.bit
+        return bits_of([write, *self.world.acks.overwriters(write, response.context)])
 
     def _cancel(self, op: Op) -> None:
         if not op.done:
@@ -297,6 +309,7 @@ class SimClient(Caller):
     def _note_attempt(self, put: m.Put) -> None:
         write = self.oracle.writes[self.world.uids[put.put_id]]
         write.attempts = max(write.attempts, put.attempt + 1)
+        write.requests += 1
         if self._begun_over.pop(write.uid, put.context) != put.context:
             self.world.mark("auto put goes on from the one before")
             covers = self._left_alone.get((write.key, put.context), write.past)
@@ -350,7 +363,7 @@ class SimClient(Caller):
             m.Get,
             key,
             self.world.now_ms + self.habit.timeout_ms,
-            GetParams(levels.r, levels.pr, flags),
+            GetParams(levels.r, levels.pr, flags | self._availability),
             tries=self.habit.tries,
             pin=self._pin(),
         )
@@ -370,7 +383,11 @@ class SimClient(Caller):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms)
             if self.last:
                 self.oracle.lone_read(key, uids, self.last, now_ms)
-        elif len(context) == EMPTY_BYTES and self._overlaps(levels.r, copies):
+        elif (
+            len(context) == EMPTY_BYTES
+            and not response.degraded
+            and self._overlaps(levels.r, copies)
+        ):
             # The key never existed, according to R nodes that must each be synced (R4).
             self.oracle.strict_read(key, uids, op.started_ms, now_ms)
         if before is not None and before[0] == op.coordinator:
@@ -462,7 +479,8 @@ class SimClient(Caller):
     def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, PutResult]:
         """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
-        op.params = op.params.with_flags(0 if delete else m.PLAIN)
+        op.params = op.params.with_flags(m.RESERVE if delete else m.RESERVE | m.PLAIN)
+        write.plain = True
         op.ticket = QueueTicket()
         self._begun_over[write.uid] = op.context
         seen = write.past
@@ -519,6 +537,7 @@ class SimClient(Caller):
         own_w = world.config.w or quorum(copies)
         write.frail = self.level(levels.w, world.config.w) < min(own_w, copies)
         flags = (m.SLOPPY if profile.sloppy else 0) | (m.DELETE if delete else 0)
+        flags |= self._availability
         if profile.durable and draw() < profile.durable:
             flags |= m.DURABLE
         ttl_ms = 0
@@ -552,8 +571,8 @@ class SimClient(Caller):
             return b"\n" + self.rng.randbytes(64) * self.rng.choice((16, 256, 1_024))
         return b""
 
-    def on_written(self, op: Op, write: Write, strict: bool) -> PutResult:
-        """Report a put's outcome to the oracle, and learn from its response."""
+    def record_outcome(self, op: Op, write: Write, strict: bool) -> str:
+        """Report a put's outcome to the oracle, and return it."""
         now_ms, response = self.world.now_ms, op.response
         conflict = response is not None and isinstance(response, m.Conflict)
         status = OK
@@ -561,14 +580,20 @@ class SimClient(Caller):
             given_up = response is None and op.error is None
             status = INFO if op.maybe_applied or given_up else FAIL
         self.counts[OK if conflict else status] += 1  # a conflict is a valid response
+        write.frail |= isinstance(response, m.PutOk) and bool(response.degraded)
         self.oracle.end_write(write, status, now_ms, strict)
+        return status
+
+    def on_written(self, op: Op, write: Write, strict: bool) -> PutResult:
+        """Report a put's outcome to the oracle, and learn from its response."""
+        response, status = op.response, self.record_outcome(op, write, strict)
         if self.habit.loner:
             self.last = write.uid if status == OK and not write.delete else ""
         if response is None:
             if op.error is not None:
                 self.world.mark(f"answered {type(op.error).__name__}")
             return PutResult(write, status, False, None)
-        if conflict:
+        if isinstance(response, m.Conflict):
             self.world.mark("auto put refused")
             known, _ = self._learn(op.key, response.context, response.values, 0, ())
             return PutResult(write, status, True, known)
@@ -577,12 +602,12 @@ class SimClient(Caller):
         return PutResult(write, status, False, known, own)
 
     def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
-        past, values = write.bit | write.past, response.values
+        past, values = self._covered(write, response), response.values
         known, uids = self._learn(op.key, response.context, values, past, response.acked)
         self._note_through(op.key, op.coordinator, known.seen)
         if response.stand_ins:
             self.world.mark("acknowledged with stand-ins")
-        if uids and not write.delete and write.uid not in uids:
+        if uids and not (write.delete or response.overwritten) and write.uid not in uids:
             # Another client read and replaced the value before its writer got the response.
             self.world.mark("superseded before acknowledged")
         return known

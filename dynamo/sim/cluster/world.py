@@ -112,6 +112,7 @@ class World:
         self.log: list[tuple[Any, ...]] = []
         self.logging = False
         self.buries = False  # at rest no tombstone may be left
+        self.faultless = False  # no fault, network problem or ring change is injected
         self.tracing = True
         self.changed_ms = 0  # when a host or link last failed or recovered
         self.acks = AckChecker(self)

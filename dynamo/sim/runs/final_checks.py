@@ -21,11 +21,9 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import run_admin_checks
-from dynamo.sim.checkers import crdts, lww
+from dynamo.sim.checkers import crdts, edits, lww
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
-from dynamo.sim.checkers.crdts import crdt_checker
 from dynamo.sim.checkers.disks import clock_of
-from dynamo.sim.checkers.lww import lww_checker
 from dynamo.sim.clients.actions import SET_PREFIX
 from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.modifying import elements
@@ -41,6 +39,15 @@ INSPECTIONS_MAX = 100  # deleted rows may be purged a few at a time
 DRAIN_MS = 2_000 + (WALK_TIMEOUT_MS << LATE_MAX)
 
 CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
+
+# The buckets whose values the oracle does not check.
+OWN_CHECKERS: dict[
+    bytes, Callable[[World], crdts.CrdtChecker | lww.LwwChecker | edits.EditChecker]
+] = {
+    crdts.PREFIX: crdts.crdt_checker,
+    lww.PREFIX: lww.lww_checker,
+    edits.PREFIX: edits.edit_checker,
+}
 
 Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record
 
@@ -180,12 +187,12 @@ def _check_key(
     ring_ms: dict[str, int],
 ) -> None:
     oracle = world.oracle
-    if key.startswith((crdts.PREFIX, lww.PREFIX)):
-        other = crdt_checker if key.startswith(crdts.PREFIX) else lww_checker
-        other(world).judge(
-            key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
-        )
-        return
+    for prefix, checker_of in OWN_CHECKERS.items():
+        if key.startswith(prefix):
+            checker_of(world).judge(
+                key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
+            )
+            return
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     storage_key = ring.storage_key(key, world.config.partitions)
     views: dict[str, list[str]] = {}

@@ -12,6 +12,8 @@
     expiry      keys expire, are purged and are rewritten, with sessions, `via=` and `delete_all`
     clones      copies of disks are started while the original nodes are up or down
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
+    available   clients with `always_available`, in long network partitions and during ring changes
+    hot         up to 128 concurrent writes to a few keys; odd seeds have no faults
 
 A profile is a function from a seed to a `Draw`. A draw is plain data, so it can be printed, saved
 as JSON, edited with `dataclasses.replace` and run again.
@@ -31,7 +33,7 @@ from dynamo.sim.checkers.oracle import NEVER_MS
 from dynamo.sim.clients.client_profiles import generate_clients, strict, with_extra_actions
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
-from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
+from dynamo.sim.failures.faults import CUTS, KINDS, LOSSES, SPLITS, Fault
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import ring_changes
 
@@ -506,6 +508,95 @@ def wan(seed: int) -> Draw:
     )
 
 
+AVAILABLE_ACTIONS = (
+    *("read", "modify", "auto", "remove", "cold", "chain", "storm", "extend", "amend", "count"),
+    *("tag", "last", "guard", "discard", "cycle", "row", "range", "increment", "session"),
+)
+
+
+def available(seed: int) -> Draw:
+    """Most clients have `always_available`. One seed in three changes the ring."""
+    scenario, rng = (short if seed % 3 else membership)(seed), random.Random(f"{seed}/available")
+    config = Config(
+        partitions=rng.choice((4, 8)),
+        timeout_ms_max=1_000,
+        replica_timeout_ms=rng.choice((20, 50)),
+        hedge_ms_max=10,
+        background_timeout_ms=rng.choice((100, 400)),
+        probe_ms=100,
+        probe_timeout_ms=40,
+        suspicion_ms=rng.choice((80, 240)),
+        exchange_ms=rng.choice((300, 1_000)),
+        gossip_ms=200,
+    )
+    clients = tuple(
+        ClientProfile(
+            dict.fromkeys(rng.sample(AVAILABLE_ACTIONS, 10), 10) | {"scan": 1},
+            keys=3,
+            hot=0.5,
+            think_ms=rng.choice((100, 200)),
+            timeout_ms=rng.choice((300, 1_000, 1_000)),
+            lanes=3,
+            sloppy=rng.random() < 0.9,
+            mixed=rng.random() < 0.15,
+            durable=rng.choice((0.0, 0.0, 0.2)),
+            mortal=rng.choice((0.0, 0.0, 0.0, 0.1)),
+            forgetful=rng.random() < 0.5,
+            via="n1" if rng.random() < 0.2 and not scenario.steps else "",
+            always_available=number > 0,
+        )
+        for number in range(6)
+    )
+    others = ("kill", "after", "pause", "slow", *CUTS[len(SPLITS) :])
+    kinds = ("isolate", "split", "halves", *rng.sample(others, 2))
+    return replace(
+        scenario,
+        profile="available",
+        config=replace(config, n=scenario.config.n) if scenario.steps else config,
+        habits=clients,
+        kinds=(*kinds, "wipe") if seed % 3 == 1 else kinds,
+        weather=rng.choice((NetworkConditions(jitter_ms=2), scenario.weather)),
+        every_ms=rng.choice((400, 1_500, 2_500)),
+        longest_ms=rng.choice((1_500, 6_000)),
+        load_ms=scenario.load_ms if scenario.steps else 6_000,
+        durability="fsync",
+        interval_ms=0,
+        singly=False,
+        forced=(),
+        broken=(),
+        core_ms=0,
+    )
+
+
+def hot(seed: int) -> Draw:
+    """Many clients write the same keys. Even seeds have faults, and several coordinators."""
+    scenario, rng = available(3 * seed + 1), random.Random(f"{seed}/hot")
+    actions = ["storm", *rng.sample(("auto", "amend", "guard", "increment", "session"), 3)]
+    client = ClientProfile(dict.fromkeys(actions, 1), keys=1, think_ms=100, timeout_ms=1_000)
+    clients = [
+        replace(
+            client,
+            lanes=rng.choice((1, 1, 4, 8)),
+            forgetful=rng.random() < 0.5,
+            wandering=seed % 2 == 0 and rng.random() < 0.2,
+            always_available=rng.random() < 0.7,
+        )
+        for _ in range(16)
+    ]
+    if seed % 2:
+        scenario = replace(scenario, kinds=(), weather=NetworkConditions())
+    return replace(
+        scenario,
+        seed=seed,
+        profile="hot",
+        config=replace(scenario.config, replica_timeout_ms=150),
+        habits=tuple(clients),
+        every_ms=300,
+        longest_ms=600,
+        load_ms=1_500,
+    )
+
+
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default,
     "short": short,
@@ -519,6 +610,8 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "groups": groups,
     "expiry": expiry,
     "wan": wan,
+    "available": available,
+    "hot": hot,
 }
 
 

@@ -103,7 +103,7 @@ def run(
         zones=scenario.zones,
     )
     world.logging, world.tracing = logging, tracing
-    world.buries = scenario.buries
+    world.buries, world.faultless = scenario.buries, scenario.faultless
     if scenario.profile == "wan":
         world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1

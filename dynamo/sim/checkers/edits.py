@@ -1,0 +1,71 @@
+"""Checks the values that coordinators edit: web sessions and cache integers (I24).
+
+No disk loses a session's revocation marker or shortens its lifetime (T5). Without faults, each
+increment of an integer counts exactly once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.storage_keys import full_key_of
+from dynamo.core.cluster import ring
+from dynamo.core.values import dvv, web_session
+from dynamo.core.values.edits import unpack_integer
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
+from dynamo.sim.checkers.checker import Changes, Checker
+from dynamo.sim.checkers.world_view import WorldView
+from dynamo.sim.hardware.machine import Host
+
+PREFIX = ring.full_key(b"edited", b"")
+INTEGER_PREFIX, INTEGER_SUFFIX = b"\x00<", b">"
+CLOCKS_OFF_MS = 60_000  # a marker may be written again by a node with a slower clock
+
+
+def _marker_expiry_ms(storage_key: bytes, record: bytes | None) -> int:
+    """Return when a row's last revocation marker expires, or 0 if it has none."""
+    if record is None or not intact(storage_key, record):
+        return 0
+    return max(
+        (
+            value[dvv.EXPIRES_MS]
+            for value in dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
+            if any(session.ended for session in web_session.decode(value[dvv.PAYLOAD]))
+        ),
+        default=0,
+    )
+
+
+class EditChecker(Checker):
+    """Checks each commit of an edited key, and its value at rest."""
+
+    numbers = ("I24",)
+    spaces = (OBJECTS,)
+
+    def __init__(self, world: WorldView) -> None:
+        super().__init__(world)
+        self.totals: Counter[bytes] = Counter()  # key -> the sum of its increments
+
+    def committed(self, host: Host, first: Changes) -> None:
+        for (space, storage_key), before in first.items():
+            if space != OBJECTS or not (key := full_key_of(storage_key)).startswith(PREFIX):
+                continue
+            after = host.disk.peek(OBJECTS, storage_key)
+            required_ms = _marker_expiry_ms(storage_key, before) - CLOCKS_OFF_MS
+            if after is not None and _marker_expiry_ms(storage_key, after) < required_ms:
+                self.oracle.accuse("I24", key, f"{host.name} drops or shortens a revocation marker")
+
+    def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
+        """Check the values that each node returned at rest."""
+        for node, values in answers if self.world.faultless and key in self.totals else ():
+            numbers = [unpack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, x) for _, x, *_ in values]
+            if numbers != [self.totals[key]]:
+                self.oracle.accuse("I24", key, f"{node} reads {numbers}, not {self.totals[key]}")
+
+
+def edit_checker(world: WorldView) -> EditChecker:
+    """Return a world's edit checker."""
+    return next(checker for checker in world.judges if isinstance(checker, EditChecker))

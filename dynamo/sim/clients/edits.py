@@ -1,0 +1,93 @@
+"""Client actions on the values that coordinators edit (checked in `checkers.edits`).
+
+increment  add to a cache integer
+session    create a web session, save a field of it, or revoke it
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import suppress
+from typing import TypeVar
+
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import WriteArgs
+from dynamo.client.calls.edits import EditRejected, edit
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.core.values import web_session
+from dynamo.core.values.edits import Increment, SessionChange, pack_integer
+from dynamo.core.values.web_session import GRACE_MS, Field, Record
+from dynamo.sim.checkers.edits import INTEGER_PREFIX, INTEGER_SUFFIX, PREFIX, edit_checker
+from dynamo.sim.clients.modifying import SimulatedBucket
+from dynamo.sim.clients.workload import Lane, SimClient
+
+R = TypeVar("R")
+
+LIFETIME_MS = 3_600_000
+SESSION_MS = 200  # how long all clients use the same session
+
+
+def run_flow(client: SimClient, flow: Flow[R]) -> Generator[list[Op], None, R]:
+    """Run a flow on keys with `PREFIX`, whose values do not identify their writes."""
+    try:
+        while True:
+            op = next(flow)
+            if op.kind is not m.Put:
+                yield [op]
+                continue
+            op.waiter = client.new_uid()
+            write = client.oracle.begin_write(op.key, op.waiter, None, client.world.now_ms)
+            yield [op]
+            client.record_outcome(op, write, False)
+    except StopIteration as stop:
+        result: R = stop.value
+        return result
+
+
+def increment(client: SimClient) -> Lane:
+    """Add to an integer, or create it if its coordinator has none."""
+    key, calls = PREFIX + b"integer", SimulatedBucket(client).calls
+    change = Increment(INTEGER_PREFIX, INTEGER_SUFFIX, client.rng.randrange(1, 1_000))
+
+    def flow() -> Flow[None]:
+        try:
+            yield from edit(calls, key, change)
+            edit_checker(client.world).totals[key] += change.delta
+        except EditRejected:
+            zero = pack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, 0) or b""
+            params = calls.put_params(payload=zero, flags=m.IF_SAME)
+            yield calls.put_op(key, calls.deadline_ms(), params, b"", m.AUTO)
+
+    try:
+        yield from run_flow(client, flow())
+    except DynamoError as error:
+        if client.world.faultless:
+            client.oracle.accuse("I24", key, f"an increment failed without faults: {error}")
+
+
+def session(client: SimClient) -> Lane:
+    """Read a session, and change it unless it has ended."""
+    key = PREFIX + b"session%d" % (client.world.now_ms // SESSION_MS)
+    calls = SimulatedBucket(client).calls
+
+    def flow() -> Flow[None]:
+        op = calls.get_op(key, calls.deadline_ms(), flags=calls.availability)
+        yield op
+        read = calls.read_before_write(op)
+        if any(x.ended for _, payload, *_ in read.values for x in web_session.decode(payload)):
+            return
+        record, ttl_ms = Record({client.name: Field(op.ended_ms, b"x")}, LIFETIME_MS), LIFETIME_MS
+        if client.rng.random() < 0.1:
+            record, ttl_ms = Record(revoked=True), GRACE_MS
+        options = WriteArgs(ttl=ttl_ms / 1000)
+        if read.values and not record.ended:
+            yield from edit(calls, key, SessionChange(record), read.context, options)
+            client.world.mark("session edited")
+            return
+        params = calls.put_params(options, web_session.encode(record), calls.availability)
+        yield calls.put_op(key, calls.deadline_ms(), params, read.context)
+
+    with suppress(DynamoError, EditRejected):
+        yield from run_flow(client, flow())

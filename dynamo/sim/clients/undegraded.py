@@ -1,0 +1,60 @@
+"""Runs the production calls that need a quorum even with `always_available`, and checks them (I22).
+
+guard    `add`, `if_match=`, `setdefault` or `pop`, at the ring's default levels
+discard  `modify` with `merge.newest` or in a last-write-wins bucket
+"""
+
+from __future__ import annotations
+
+from dynamo.client import merge
+from dynamo.client.calls import conditional, writing
+from dynamo.client.calls.call_context import WriteArgs
+from dynamo.client.calls.results import etag_of
+from dynamo.client.causality.context import AUTO
+from dynamo.core.cluster import ring
+from dynamo.sim.checkers import lww
+from dynamo.sim.clients.call_contexts import SimulatedCalls
+from dynamo.sim.clients.conditions import Call
+from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify
+from dynamo.sim.clients.workload import CODEC, Lane, SimClient
+
+
+def guard(client: SimClient, key: bytes) -> Lane:
+    """Make one conditional call on a key that other clients write too."""
+    verb = client.rng.choice(("add", "if_match", "setdefault", "pop"))
+    call = Call(client, verb, SimulatedCalls)
+    calls = call.calls
+    if verb == "if_match":
+        read = client.reading(key, calls.levels, calls.put_params().flags)
+        if (yield from client.look(read, calls.levels)) is None:
+            return
+        etag = etag_of(read.response.context, [ms / 1000 for ms, *_ in read.response.values])
+        flow = conditional.replace(calls, key, etag, AUTO, calls.put_params(payload=CODEC), None)
+        yield from call.run(flow)
+    elif verb == "add":
+        yield from call.run(conditional.add(calls, key, [], WriteArgs()))
+    elif verb == "pop":
+        yield from call.run(writing.pop(calls, key, True))
+    else:
+        yield from call.run(writing.setdefault(calls, key, ["default"]))
+    _check(client, key, call, verb)
+
+
+def discard(client: SimClient) -> Lane:
+    """Modify a new key under rules that would discard the values that the call cannot see."""
+    view, checker = SimulatedBucket(client), lww.lww_checker(client.world)
+    bucket, began_ms = lww.BUCKET, client.world.now_ms
+    if client.rng.random() < 0.5:
+        bucket, view.calls.merge = b"newest", merge.newest
+    key = ring.full_key(bucket, client.new_uid().encode())
+    checker.look()
+    yield from add_by_modify(client, key, view)
+    if bucket != lww.BUCKET or not checker.excuses(began_ms):
+        _check(client, key, view, "modify")
+
+
+def _check(client: SimClient, key: bytes, view: SimulatedBucket, verb: str) -> None:
+    """Check that no request was degraded, and that none followed a failed one."""
+    ops = view.ops
+    if any(getattr(op.response, "degraded", 0) for op in ops) or any(op.error for op in ops[:-1]):
+        client.oracle.accuse("I22", key, f"{verb} by {client.name} continued without a quorum")

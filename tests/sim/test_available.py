@@ -1,0 +1,28 @@
+"""The profiles `available` and `hot`."""
+
+from collections import Counter
+
+import pytest
+
+from dynamo.sim import run
+from dynamo.sim.runs.profiles import PROFILES
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.mark.parametrize(
+    ("profile", "states"),
+    [
+        ("available", ["degraded write", "degraded read of a missing key", "range completed"]),
+        ("hot", ["put overwritten", "put overwritten in its client", "session edited"]),
+    ],
+)
+def test_seeds_are_clean_and_reach_the_states_of_their_profile(
+    profile: str, states: list[str]
+) -> None:
+    marks: Counter[str] = Counter()
+    for seed in range(6):
+        report = run(PROFILES[profile](seed), tracing=False)
+        assert not report.violations, report.story()
+        marks.update(report.marks)
+    assert [state for state in states if not marks[state]] == []
