@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.responses import response_of
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import GetOperation, Reads
@@ -22,13 +23,15 @@ from dynamo.sim.runs.profiles import Draw
 bug = BugRegistry("available")
 
 
-def isolated(**weights: int) -> Trigger:
+def isolated(load_ms: int = 800, **weights: int) -> Trigger:
     """One node and most of the clients are cut off from the rest of the ring."""
-    trigger = scenario_with(weights=weights, always_available=True, keys=12, load_ms=800)
+    trigger = scenario_with(
+        weights=weights, always_available=True, keys=12, load_ms=load_ms, timeout_ms=600
+    )
     sides = ("n1", "c0", "c2", "c3"), ("n2", "n3", "n4", "n5", "c1")
 
     def with_partition(scenario: Draw) -> Draw:
-        return replace(trigger(scenario), faults=(Fault(100, "split", "n1", 700, sides),))
+        return replace(trigger(scenario), faults=(Fault(100, "split", "n1", load_ms, sides),))
 
     return with_partition
 
@@ -75,6 +78,12 @@ def conditional_calls_degrade(patcher: Patcher) -> None:
     """`add`, `if_match=` and `pop` succeed without a quorum."""
     inherited = property(lambda calls: calls.availability, lambda calls, flags: None)
     patcher.set(CallContext, "conditional_availability", inherited)
+
+
+@bug("I13: `modify` with a default needs no replica", "I13", trigger=isolated(1_500, amend=1))
+def modify_needs_a_replica(patcher: Patcher) -> None:
+    """`modify` with a default fails if only fallback nodes are reachable."""
+    patcher.set(CallContext, "read_before_write", lambda self, op: response_of(op))
 
 
 @bug("C5: a response without a quorum says so", "I12", trigger=isolated(blind=1))
