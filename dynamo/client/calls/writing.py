@@ -34,6 +34,7 @@ from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
+from dynamo.core.quorum.levels import is_degradable
 
 Key = SortKey
 MUTABLE = (list, dict, set)
@@ -315,11 +316,13 @@ def modify(
             )
         return calls.coder.encode(key, changed[0]), 0
 
-    flags = calls.conditional_availability
+    params, flags = calls.put_params(options), calls.conditional_availability
     # `newest` would discard the values that a degraded read could not see.
     if not flags and merges.newest not in (chosen, calls.merge):
-        flags = calls.availability | m.MODIFY
-    params = calls.put_params(options, flags=flags | m.RESERVE)
+        # Without the option, MODIFY only makes errors suggest it.
+        could_help = calls.availability or is_degradable(params.w, params.flags)
+        flags = calls.availability | m.MODIFY if could_help else 0
+    params = params.with_flags(flags | m.RESERVE)
     can_merge = chosen is not merges.raise_
     until = calls.deadline_ms(options.timeout)
     with_siblings = yield from read_modify_write(
