@@ -630,6 +630,18 @@ def test_put_must_not_supersede_unread_siblings():
         assert history.rest(*shown) == broken
 
 
+def test_retried_put_is_an_unread_sibling_unless_it_has_been_superseded():
+    for is_superseded, broken in ((True, []), (False, ["I1"])):
+        history = History()
+        seen = history.put("a1")
+        history.retried("a1")
+        history.put("a2", seen if is_superseded else 0)
+        history.begin("b1")
+        further(history, "b1", ["a1", "a2"], flags=UNREAD)
+        history.end("b1")
+        assert history.rest("b1")[:1] == broken
+
+
 # --- I12, I13 -----------------------------------------------------------------------------------
 
 

@@ -202,6 +202,7 @@ class Oracle:
         history = self._keys[write.key]
         if flags & UNREAD:
             plain = [uid for uid in shown if not self.writes[uid].unread]
+            plain = [uid for uid in plain if not self._may_be_superseded_copy(uid)]
             if len(plain) > 1:  # these remain as siblings
                 covers = self.seen(write.key, [uid for uid in shown if self.writes[uid].unread])
             write.unread = True
@@ -213,6 +214,14 @@ class Oracle:
         write.past = covers
         if write.delete or write.mortal:
             history.deleted |= covers
+
+    def _may_be_superseded_copy(self, uid: str) -> bool:
+        """Whether a value may be the second dot of a superseded put, which nodes discard (D5)."""
+        write = self.writes[uid]
+        history = self._keys[write.key]
+        return self.may_return(uid) and bool(
+            write.bit & history.perhaps or any(write.bit & other.past for other in history.writes)
+        )
 
     def end_write(self, write: Write, status: str, now_ms: int, strict: bool = False) -> None:
         """Record an outcome: OK (acknowledged), FAIL (not applied) or INFO (unknown).
