@@ -58,6 +58,15 @@ def test_concurrent_increments_return_every_number_once_and_keep_the_expiry(ring
     assert cache_of(ring.client()).get("hits") is None
 
 
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_increments_through_different_nodes_are_exact(nodes):
+    with Ring(nodes=nodes, partitions=4) as ring:
+        caches = [cache_of(ring.client(via=node)) for node in ring.nodes]
+        caches[0].set("hits", 0)
+        results = together(ring, lambda _, number: caches[number % nodes].incr("hits"), 60)
+        assert sorted(results) == list(range(1, 61))
+
+
 def test_concurrent_increments_convert_an_entry_of_0_4_0(ring):
     raw = ring.client().bucket("cache", codec="raw")
     raw.put(b"django::1:hits", pickle.dumps(7, 5), ttl=60)

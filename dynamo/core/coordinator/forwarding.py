@@ -1,4 +1,4 @@
-"""Forwards requests for keys that this node does not replicate.
+"""Forwards requests for keys that this node does not replicate, and edits to the first replica.
 
 The replica returns a final response and never forwards again, which could apply a put twice
 (riak_kv#1046). If it does not respond, the next replica gets the put as a retry and checks its id
@@ -32,6 +32,12 @@ from dynamo.core.coordinator.routing import Routing
 
 # The requests that can be forwarded. A replica never forwards.
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
+
+
+def replicas_before(name: str, ownership: Ownership) -> tuple[str, ...]:
+    """The replicas that clients prefer to this node."""
+    readers = ownership.readers
+    return readers[: readers.index(name)] if name in readers else readers
 
 
 class ForwardOperation(Operation):
@@ -102,6 +108,8 @@ class ForwardOperation(Operation):
         if self.is_put and ownership.next:
             writers = self._table.writers(self.partition)
             self.owners += tuple(name for name in writers if name not in self.owners)
+        if self._request.flags & m.EDIT:
+            self.owners = replicas_before(self._me, ownership)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])

@@ -71,7 +71,7 @@ from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.forwarding import Forwarding, replicas_before
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.replies import Replies
@@ -150,7 +150,7 @@ class Writes:
             self._refuse(
                 op, Rejected(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
-        elif op.is_owner:
+        elif op.is_owner and (forwarded or not op.flags & EDIT or self._is_first_for_edit(op)):
             if self._detector.peers_not_up:
                 self._check_reachable(op)
             self._look_up_or_store(op, checked.attempt)
@@ -163,6 +163,10 @@ class Writes:
                 self._replica.ids.mark_incomplete(op.partition)
             fallback = partial(self._coordinate_as_fallback, op)
             self._forwarding.forward(client, checked, storage_key, deadline_ms, ownership, fallback)
+
+    def _is_first_for_edit(self, op: PutOperation) -> bool:
+        """Whether this replica applies an edit. Two coordinators would lose increments."""
+        return not self._detector.any_up(replicas_before(self._me, op.ownership))
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
