@@ -55,12 +55,13 @@ def read(
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(timeout), ReadArgs(pr, pr), flags)
     yield op
     if known is not None and found_no_replica(op):
-        return Stored(known, b"", known != Record() and not known.ended)
-    response: m.GetOk = response_of(op)
-    siblings = list(_decode(response.values))
+        siblings, context = [known] if known != Record() else [], b""
+    else:
+        response: m.GetOk = response_of(op)
+        siblings, context = list(_decode(response.values)), response.context
     record = merge(siblings)
     expired = 0 < record.expires_ms <= calls.clock.wall_ms()
-    return Stored(record, response.context, bool(siblings) and not record.ended and not expired)
+    return Stored(record, context, bool(siblings) and not record.ended and not expired)
 
 
 def write(

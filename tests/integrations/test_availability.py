@@ -327,6 +327,16 @@ def test_a_save_succeeds_if_its_replicas_become_unreachable_after_its_read(five)
     assert Request(small, key) == ADA | {"a": 1}
 
 
+def test_a_save_without_any_replica_does_not_revive_an_expired_session(five):
+    ring, small, elsewhere = five
+    keys = iter(lambda: Request(small, lifetime=5).save(**ADA), None)
+    save = loaded(small, next(key for key in keys if elsewhere("sessions", key)))
+    ring.partition({"n1"})
+    ring.advance(DETECTED_S)
+    with pytest.raises(SessionEnded):
+        save(a=1)
+
+
 def test_a_rotation_in_a_healthy_ring_is_verified_immediately(five):
     _, kv, _ = five
     request = Request(kv, Request(kv, Request(kv).save(**ADA)).rotate())
