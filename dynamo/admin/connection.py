@@ -15,7 +15,6 @@ from dynamo.admin import suggest
 from dynamo.client.errors import AccessDenied, ClientClosed, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
-from dynamo.core.quorum.levels import quorum
 from dynamo.net.addresses import Address
 
 if TYPE_CHECKING:
@@ -191,7 +190,7 @@ class AdminConnection:
             views = self.transport.status(first, reports.MEMBERS, self.first_timeout)
             members = next((view.get("members", []) for view in views.values()), [])
         down = {x["node"] for x in members if x["node"] in nodes and x["state"] == "down"}
-        return down if len(nodes) - len(down) >= quorum(len(nodes)) else set()
+        return down if 2 * len(down) < len(nodes) else set()
 
     def query(
         self, what: reports.Query[reports.Reply], nodes: Mapping[str, Address] | None = None
