@@ -127,19 +127,27 @@ class Membership:
         return text + (f" ({' · '.join(what)})" if what else "")
 
     def changes(self) -> list[str]:
-        """Describe any transfers in progress or disagreement on the ring state."""
+        """Describe any transfers or departures in progress, or disagreement on the ring state."""
         descriptions = []
         if text := self.change_text():
             descriptions.append(text)
         sides = self.sides()
         if len(sides) > 1 and not self.moving:
             descriptions.append(f"nodes disagree on the ring state: {sides_text(sides)}")
+        elif self._leaving and not self.moving:
+            descriptions.append(f"waiting for {', '.join(self._leaving)} to finish leaving")
         return descriptions
+
+    @property
+    def _leaving(self) -> list[str]:
+        return [name for name in self.members if self.transition(name) == "leaving"]
 
     def changing_nodes(self) -> tuple[str, ...]:
         """Return the nodes that `changes` is about."""
         if self.moving:
             return tuple({name: None for task in self.running for name in task_nodes(task)})
+        if self._leaving and len(self.sides()) < 2:
+            return tuple(self._leaving)
         return tuple(name for side in self.sides() for name in side)
 
     def refusals(self) -> dict[str, str]:

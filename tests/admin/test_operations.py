@@ -152,7 +152,7 @@ def test_nodes_join_are_replaced_and_leave(ring: Ring, admin: AdminClient) -> No
 
     admin.leave(second)
     assert admin.commit(admin.plan()).nodes == {second: "leave"}
-    assert admin.health(wait=60).ok
+    assert wait_until(lambda: admin.health().ok, 60, 0.001)  # even a brief window must not be ok
     assert members(admin) == ["n1", "n2", "n3"]
     with dynamo.connect(ring.url_of("n1"), timeout=30) as kv:
         assert kv.get_many(ITEMS, r="all").found == ITEMS
