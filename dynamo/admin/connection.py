@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.client.errors import AccessDenied, ClientClosed, ConnectionFailed, WrongRing
+from dynamo.client.errors import ClientClosed, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
@@ -182,15 +182,10 @@ class AdminConnection:
     def reported_down(self, nodes: Mapping[str, Address]) -> set[str]:
         """The members that the first node to respond considers down, if it reaches a majority.
 
-        The result is empty if the access key may not read the membership.
+        Nodes before 0.5.0 report none.
         """
-        members: list[reports.Member] = []
-        first = {x: nodes[x] for x in self.transport.ring(nodes, self.first_timeout) if x in nodes}
-        with suppress(AccessDenied):
-            views = self.transport.status(first, reports.MEMBERS, self.first_timeout)
-            members = next((view.get("members", []) for view in views.values()), [])
-        down = {x["node"] for x in members if x["node"] in nodes and x["state"] == "down"}
-        return down if 2 * len(down) < len(nodes) else set()
+        rings = self.transport.ring(nodes, self.first_timeout).values()
+        return {name for ring in rings for name in ring.down if name in nodes}
 
     def query(
         self, what: reports.Query[reports.Reply], nodes: Mapping[str, Address] | None = None

@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.admin.connection import FIRST_ROUND_S as FIRST_ROUND_S
 from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.client.formatting import join_words, natural_order, plural
 from dynamo.core.base import reports

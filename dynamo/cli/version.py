@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import platform
 
-from dynamo.admin.survey import FIRST_ROUND_S, Survey, describe_versions
+from dynamo.admin.connection import FIRST_ROUND_S
+from dynamo.admin.survey import Survey, describe_versions
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
