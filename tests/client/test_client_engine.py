@@ -304,6 +304,18 @@ def test_overloaded_batch_request_is_retried_until_accepted() -> None:
     assert op.error is None
 
 
+def test_an_overloaded_edit_is_retried_on_the_same_node() -> None:
+    harness = EngineHarness()
+    op = Op(m.Put, KEY, harness.now + 1_000, PutParams(flags=m.SLOPPY | m.UPDATE | m.EDIT))
+    harness.session.submit(harness.now, op)
+    for _ in range(4):  # more than its tries
+        (address, message) = next(pair for pair in harness.sent() if isinstance(pair[1], m.Put))
+        assert address == A1
+        harness.answer(address, failed(message.req, m.OVERLOADED, retry_after_ms=50))
+        harness.wait(100)
+    assert not op.done
+
+
 def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
     def flow() -> Any:
         yield Op(m.Get, KEY, 10_000, GetParams(0, 0, m.SLOPPY))

@@ -360,7 +360,7 @@ class Engine(RequestRouter):
         elif failed.code == m.OVERLOADED and op.batch_entry is not None:
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
         elif failed.code == m.OVERLOADED and op.kind is m.Put and op.flags & m.EDIT:
-            op.asked.remove(node)  # a second coordinator would lose increments
+            op.asked.remove(node)  # any other replica would only forward it here
         self._retry(now_ms, op, failed.retry_after_ms)
 
     def _has_alternative(self, op: Op, node: NodeState) -> bool:

@@ -67,10 +67,11 @@ class Edit:
     def _incremented(self, edit: Increment, value: dvv.Value, newest: dvv.Value) -> dvv.Value:
         """Add to the newest sibling, which is the one that a cache reads, and keep its expiry."""
         number = unpack_integer(edit.prefix, edit.suffix, newest[dvv.PAYLOAD])
-        is_number = number is not None and not newest[dvv.FLAGS] & dvv.CRDT
-        payload = pack_integer(edit.prefix, edit.suffix, (number or 0) + edit.delta)
-        if not is_number or payload is None:
-            raise Rejected(WRONG_TYPE, "the value or the result is not a 64-bit integer")
+        if number is None or newest[dvv.FLAGS] & dvv.CRDT:
+            raise Rejected(WRONG_TYPE, "the value is not a 64-bit integer")
+        payload = pack_integer(edit.prefix, edit.suffix, number + edit.delta)
+        if payload is None:
+            raise Rejected(WRONG_TYPE, "the result is not a 64-bit integer")
         stamp_ms = max(value[dvv.STAMP_MS], newest[dvv.STAMP_MS])
         result = value[dvv.PUT_ID], 0, stamp_ms, 0, payload
         return with_expiry(result, KEEP_TTL, [], {}, [newest], self._default_ttl_ms)

@@ -115,8 +115,8 @@ class Reservations:
 
     def _resume(self, op: PutOperation) -> None:
         resume = self._remove(op)
-        if not op.open or op.deadline_ms <= self._turn.now_ms:
-            return  # it has timed out, or is about to
+        if op.deadline_ms <= self._turn.now_ms:
+            return  # it times out in this step
         # Its timers are still set, and must not cut short the wait for its replicas.
         due_ms = self._turn.now_ms + self._config.replica_timeout_ms
         op.retry_at_ms = dict.fromkeys(op.owners, due_ms)
