@@ -89,7 +89,7 @@ def test_an_always_available_site_with_a_hot_rate_limit_survives_losing_two_node
                 assert reply.status == 200
                 assert reply.session.items() >= (ADA | {victim: str(number)}).items()
 
-        for victim, visits in ("n1", 40), ("n2", 8):  # each is the primary when it is killed
+        for victim, visits in ("n1", 40), ("n2", 8):
             with ThreadPoolExecutor(len(cookies)) as pool:
                 list(pool.map(partial(visit, victim=victim, visits=visits), cookies))
         fresh = get(host, "/rotate", log_in(host, 1)[0]).cookie

@@ -64,7 +64,7 @@ def act(
     return dict(session.items())
 
 
-def django_app() -> Any:
+def django_app(decorate: Callable[[Any], Any] = lambda view: view, **more_settings: Any) -> Any:
     from django.conf import settings
     from django.core.wsgi import get_wsgi_application
     from django.http import JsonResponse
@@ -81,28 +81,32 @@ def django_app() -> Any:
         MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
         SESSION_ENGINE="dynamo.integrations.django.sessions",
         SESSION_COOKIE_NAME="session",
+        **more_settings,
     )
-    urlpatterns.append(path("<path:steps>", view))
+    urlpatterns.append(path("<path:steps>", decorate(view)))
     return get_wsgi_application()
 
 
 def limited_app() -> Any:
-    """A Django site whose requests share one rate limit, and use the cache and their session."""
-    from django.conf import settings
-    from django.core.cache import cache
-    from django.core.wsgi import get_wsgi_application
-    from django.http import JsonResponse
-    from django.urls import path
+    """The Django site, where all requests share one rate limit and also use the cache."""
+
+    def limited(view: Any) -> Any:
+        from django.core.cache import cache
+        from django_ratelimit.decorators import ratelimit
+
+        @ratelimit(key=lambda group, request: "everyone", rate="1000000/d")
+        def with_cache(request: Any, steps: str) -> Any:
+            cache.set("last path", steps)
+            cache.get_or_set(steps, 1)
+            cache.delete(steps)
+            return view(request, steps)
+
+        return with_cache
 
     options = {"always_available": True}
     backend = "dynamo.integrations.django.cache.DynamoCache"
-    settings.configure(
-        SECRET_KEY="test",
-        ALLOWED_HOSTS=["127.0.0.1"],
-        ROOT_URLCONF=__name__,
-        MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
-        SESSION_ENGINE="dynamo.integrations.django.sessions",
-        SESSION_COOKIE_NAME="session",
+    return django_app(
+        limited,
         DYNAMO_SESSION_OPTIONS=options,
         CACHES={"default": {"BACKEND": backend, "OPTIONS": options}},
         LOGGING={
@@ -111,18 +115,6 @@ def limited_app() -> Any:
             "loggers": {"django.request": {"handlers": ["stderr"]}},
         },
     )
-    from django_ratelimit.decorators import ratelimit
-
-    @ratelimit(key=lambda group, request: "everyone", rate="1000000/d")
-    def view(request: Any, steps: str) -> Any:
-        session = request.session
-        cache.set("last path", steps)
-        cache.get_or_set(steps, 1)
-        cache.delete(steps)
-        return JsonResponse(act(steps, session, request.headers, session.flush, session.cycle_key))
-
-    urlpatterns.append(path("<path:steps>", view))
-    return get_wsgi_application()
 
 
 def flask_app(store: Any = None) -> Any:
