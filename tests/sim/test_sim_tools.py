@@ -29,8 +29,9 @@ from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.campaigns.worker_pool import SeedPool
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import regressions
-from dynamo.sim.runs.profiles import Draw, short
+from dynamo.sim.runs.profiles import short
 from dynamo.sim.runs.regressions import Regression, RegressionFileError
+from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.shrink import Shrinker, Trial
 from dynamo.sim.runs.simulation import faults_of, run
 

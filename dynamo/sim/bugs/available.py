@@ -18,7 +18,7 @@ from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import Trigger, scenario_with
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs.profiles import Draw
+from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("available")
 

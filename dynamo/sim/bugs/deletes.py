@@ -13,7 +13,8 @@ from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
-from dynamo.sim.runs.profiles import Draw, deletes, returns
+from dynamo.sim.runs.profiles import deletes, returns
+from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("deletes")
 

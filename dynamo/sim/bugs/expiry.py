@@ -16,7 +16,7 @@ from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import LATE, scenario_with
 from dynamo.sim.failures.faults import Fault
-from dynamo.sim.runs.profiles import Draw
+from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("expiry")
 

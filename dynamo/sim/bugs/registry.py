@@ -17,7 +17,8 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from dynamo.sim.bugs.triggers import DEFAULT_TRIGGER, Trigger
-from dynamo.sim.runs.profiles import PROFILES, Draw, short
+from dynamo.sim.runs.profiles import PROFILES, short
+from dynamo.sim.runs.scenario import Draw
 
 _ABSENT = object()
 

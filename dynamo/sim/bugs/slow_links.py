@@ -9,7 +9,8 @@ from dynamo.core.coordinator.forwarding import ForwardOperation
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.runs.profiles import Draw, wan
+from dynamo.sim.runs.profiles import wan
+from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("wan")
 

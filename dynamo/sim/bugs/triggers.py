@@ -23,7 +23,7 @@ from dynamo.sim.admin.operators import Step
 from dynamo.sim.clients.client_profiles import ClientProfile, Levels, strict
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs.profiles import Draw
+from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.simulation import faults_of
 
 Trigger = Callable[[Draw], Draw]

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dynamo.sim.runs.profiles import PROFILES, Draw
+from dynamo.sim.runs.profiles import PROFILES
+from dynamo.sim.runs.scenario import Draw
 
 BROKEN, CRASHED, HUNG, DIFFERS = "broken", "crashed", "hung", "differs"
 FAILURE_REASONS = {

@@ -30,7 +30,7 @@ from dynamo.sim.clients.actions import choose
 from dynamo.sim.clients.workload import ClientProfile, SimClient
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across, one_way
-from dynamo.sim.runs.profiles import Draw
+from dynamo.sim.runs.scenario import Draw
 
 FLAP_MS = 250
 SERVE_MS = 4_000

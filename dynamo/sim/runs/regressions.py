@@ -11,7 +11,7 @@ A scenario that exposed a bug is known to exercise the checks. `dynamo sim shrin
       "date": "2025-11-24",
       "digest": "",              optional digest of the failing run
       "plant": "",               an injected bug with which the scenario violates `violated`
-      "draw": {...}              every field of `profiles.Draw`
+      "draw": {...}              every field of `scenario.Draw`
     }
 
 With `plant`, tests can verify that the scenario still detects the bug.

@@ -36,7 +36,8 @@ from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import final_checks
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.memoize import Memoized
-from dynamo.sim.runs.profiles import Draw, draw
+from dynamo.sim.runs.profiles import draw
+from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.timeline import tell
 
 __all__ = ["Draw", "Report", "draw", "faults_of", "run"]

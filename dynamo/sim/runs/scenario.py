@@ -1,0 +1,165 @@
+"""A scenario (`Draw`), and its description in reports. `profiles` generates one from a seed.
+
+It is plain data, so it can be printed, saved as JSON, edited with `dataclasses.replace` and run
+again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Any
+
+from dynamo.core.base.config import Config
+from dynamo.core.quorum.levels import quorum
+from dynamo.sim.admin.operators import Step
+from dynamo.sim.clients.workload import ClientProfile
+from dynamo.sim.failures.faults import Fault
+from dynamo.sim.hardware.network import NetworkConditions
+
+FAULTS_LISTED = 20  # faults listed in a scenario's description
+
+
+@dataclass(frozen=True, slots=True)
+class Draw:
+    """Everything that a seed determines. It is printed on failure, and edited to shrink it."""
+
+    seed: int
+    nodes: int
+    config: Config
+    weather: NetworkConditions
+    kinds: tuple[str, ...]
+    every_ms: int  # mean time between faults
+    longest_ms: int  # a fault's longest duration
+    load_ms: int
+    habits: tuple[ClientProfile | None, ...]  # None: omitted, so that the others keep their names
+    encode: bool
+    split: bool
+    notice_lost: bool
+    work_ms: int
+    singly: bool  # one process down at a time, on a reliable network
+    profile: str = "default"
+    # Explicit faults that replace those from `kinds`. `at_ms` counts from the first operation.
+    faults: tuple[Fault, ...] | None = None
+    durability: str = "fsync"
+    interval_ms: int = 0  # the time between syncs at durability "interval"
+    # How fast each monotonic clock runs, in parts per million above true.
+    drift: tuple[int, ...] = ()
+    forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their probabilities
+    # Hosts that stay broken in the liveness phase, and how, if quorums allow; see `liveness`.
+    broken: tuple[tuple[str, str], ...] = ()
+    core_ms: int = 0  # how long clients continue in that phase
+    steps: tuple[Step, ...] = ()  # operator actions; see `operators`
+    zones: tuple[str, ...] = ()  # assigned to the nodes round-robin
+    watchers: int = 0  # clients that watch the groups and their keys
+
+    @property
+    def names(self) -> list[str]:
+        return [f"n{i + 1}" for i in range(self.nodes)]
+
+    @property
+    def copies(self) -> int:
+        return min(self.config.n, self.nodes)
+
+    @property
+    def w(self) -> int:
+        """The minimum number of disks that hold a write when it is acknowledged."""
+        return self.config.w or quorum(self.copies)
+
+    @property
+    def cuts(self) -> bool:
+        """Whether a stored put may be unreachable for the nodes that handle its retry."""
+        copies = self.copies
+        overlap = min(self.config.r or copies, self.config.w or copies) >= quorum(copies)
+        return not (self.singly and copies >= 3 and overlap)
+
+    @property
+    def faultless(self) -> bool:
+        """Whether no fault, network problem or ring change is injected."""
+        faults = self.kinds or self.faults or self.forced or self.broken or self.steps
+        return not faults and self.weather == NetworkConditions()
+
+    @property
+    def buries(self) -> bool:
+        """Whether all tombstones must be purged at rest. Long deadlines would make that slow."""
+        return self.profile in ("deletes", "turnover", "groups", "expiry")
+
+    @property
+    def rest_ms(self) -> int:
+        """The time allowed for a healed ring to converge.
+
+        It covers one probe to detect peers, the timeouts of lost syncs and hints, hinted handoff at
+        `hint_batch` per round trip, syncs at `exchange_arcs` at a time, and further anti-entropy
+        rounds to spread what earlier ones brought.
+        """
+        config = self.config
+        waits_ms = config.suspicion_ms + 3 * config.probe_ms + 2 * config.background_timeout_ms
+        rounds = 4 + config.partitions // config.exchange_arcs
+        if self.buries:  # three waits per tombstone; one that returns is purged in the next round
+            waits_ms += 8 * config.quiet_ms + 4_000
+        return waits_ms + 4_000 + 4 * config.exchange_ms + rounds * 100
+
+    def story(self) -> str:
+        """Describe the scenario in a few lines, omitting defaults."""
+        odd = [name for name in ("encode", "split", "notice_lost", "singly") if getattr(self, name)]
+        lines = [
+            f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
+            f"work_ms {self.work_ms}, {' '.join(odd)}",
+            f"  disks {self.durability} {self.interval_ms or ''}".rstrip(),
+            f"  settings {_non_defaults(self.config)}",
+            f"  network {_non_defaults(self.weather)}",
+        ]
+        if any(self.drift):
+            lines.append(f"  clock drift {self.drift} ppm")
+        if self.forced:
+            lines.append(f"  forced {', '.join(f'{name} {x:g}' for name, x in self.forced)}")
+        if self.steps:
+            zones = f", zones {' '.join(self.zones)}" if self.zones else ""
+            lines.append(f"  ring: {'; '.join(map(_describe_step, self.steps))}{zones}")
+        if self.broken:
+            broken = ", ".join(f"{host} {how}" for host, how in self.broken)
+            lines.append(f"  broken in the liveness phase: {broken}, for {self.core_ms} ms")
+        lines += self._describe_faults()
+        lines += [
+            f"  c{i} {_non_defaults(client)}" for i, client in enumerate(self.habits) if client
+        ]
+        return "\n".join(lines)
+
+    def _describe_faults(self) -> list[str]:
+        if self.faults is None:
+            every = f"every {self.every_ms} ms, up to {self.longest_ms} ms"
+            return [f"  faults {', '.join(self.kinds)}, {every}" if self.kinds else "  no faults"]
+        lines = [f"  {_describe_fault(fault)}" for fault in self.faults[:FAULTS_LISTED]]
+        more = len(self.faults) - FAULTS_LISTED
+        return [*lines, f"  and {more} more faults"] if more > 0 else lines or ["  no faults"]
+
+
+def _describe_fault(fault: Fault) -> str:
+    """Describe a fault: "250 ms after the start: split n2 for 571 ms, n2 c2 | n1 n4 n3"."""
+    text = f"{fault.at_ms} ms after the start: {fault.kind} {fault.host} for {fault.for_ms} ms"
+    if fault.groups:
+        text += ", " + " | ".join(" ".join(group) for group in fault.groups)
+    return text + (f", {fault.amount_ms} ms" if fault.amount_ms else "") + ", hold" * fault.hold
+
+
+def _describe_step(step: Step) -> str:
+    """Describe an operator step: "after 812 ms join n6 n7"."""
+    weight = f" to {step.weight}" if step.verb == "reweight" else ""
+    return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}"
+
+
+def _non_defaults(thing: Any) -> str:
+    """List the fields of a dataclass or named tuple that differ from their defaults."""
+    if isinstance(thing, tuple):
+        usual: dict[str, Any] = getattr(thing, "_field_defaults", {})
+        there = {name: getattr(thing, name) for name in getattr(thing, "_fields", ())}
+    else:
+        usual = {field.name: field.default for field in fields(thing)}
+        there = {name: getattr(thing, name) for name in usual}
+    parts = []
+    for name, value in there.items():
+        if isinstance(value, dict):
+            parts += [f"{what} {share}" for what, share in value.items() if share]
+        elif name not in usual or usual[name] != value:
+            shown = f"({_non_defaults(value)})" if hasattr(value, "_fields") else value
+            parts.append(f"{name} {shown}")
+    return ", ".join(parts) or "defaults"
