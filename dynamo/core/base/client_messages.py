@@ -73,10 +73,20 @@ def is_plain_overwrite(flags: int) -> bool:
     return flags & (RESERVE | IF_SAME | EXPLAIN) == RESERVE and flags & (PLAIN | DELETE) != 0
 
 
-# Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
+# Put.w, Put.pw, Get.r, Get.pr: a count, or one of these. Put.sites, Get.sites: a count, or ALL.
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
 QUORUM = -1
 ALL = -2
+
+# Ring.site: the name of a site, "" for the oldest site, or one of these
+ALL_SITES = "*"
+SITE_OF = "@"  # followed by the name of a node, or by nothing for the receiver
+
+# Site.state
+SERVING = "serving"
+FILLING = "filling"  # it was added, and refuses clients until it has all its replicas
+RETIRING = "retiring"  # its replication factor is 0, and it still has replicas
+EMPTY = "empty"  # it has no replicas and is not getting any
 
 # Failed.code
 INVALID = 1  # the request can never succeed; `text` says why
@@ -134,11 +144,12 @@ class Put(Request, tag=1):
     # that later writes win. Nodes before 0.5.0 ignore it.
     stamp_ms: int = 0
     reservation: int = 0  # from the `Conflict` that ended the previous round
+    sites: int = 0  # the sites that must meet W, including the local one. Ignored before 0.5.0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-3))[index]
+            return Message.__getitem__(self, slice(-4))[index]
 
 
 class Get(Request, tag=2):
@@ -148,6 +159,12 @@ class Get(Request, tag=2):
     r: int
     pr: int
     flags: int
+    sites: int = 0  # as in `Put`
+
+    if not TYPE_CHECKING:  # programs of earlier releases expect `flags` to be the last item
+
+        def __getitem__(self, index):
+            return Message.__getitem__(self, slice(-1))[index]
 
 
 class Ring(Request, tag=3):
@@ -155,6 +172,7 @@ class Ring(Request, tag=3):
 
     known_version: int
     node: str = ""  # as in `Scan`; ignored before 0.5.0
+    site: str = ""  # whose nodes and replicas to list; ignored before 0.5.0
 
 
 class Status(Request, tag=4):
@@ -291,7 +309,18 @@ class Failed(Answer, tag=19):
     retry_after_ms: int = 0
 
 
+class Site(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A site of the ring. `n` is its replication factor, and `nodes` are its members."""
+
+    name: str
+    n: int
+    state: str
+    nodes: tuple[str, ...]
+
+
 class RingIs(Answer, tag=20):
+    """The members and replicas of one site. With ALL_SITES, `n` is that of the oldest site."""
+
     cluster: str
     version: int
     n: int
@@ -302,6 +331,10 @@ class RingIs(Answer, tag=20):
     owners: bytes
     limits: list[Any]
     down: list[str] = []  # members that the node considers down, if it reaches a majority
+    # The listed site or ALL_SITES, and every site, oldest first. Both are empty until every member
+    # supports sites.
+    site: str = ""
+    sites: list[Site] = []
 
 
 class StatusIs(Answer, tag=21):

@@ -6,13 +6,28 @@ holds local timing and limits. `Config` is validated once, on construction.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, fields
+
+DEFAULT_SITE = "default"
+SITE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,31}")
+
+
+def check_site_name(name: object) -> str:
+    """Return a valid site name. Raises ValueError."""
+    if type(name) is not str or not SITE_NAME.fullmatch(name):
+        raise ValueError(
+            "a site name must have 1 to 32 letters, digits, '.', '_' or '-', and start with a "
+            f"letter or digit, not {name!r:.50}"
+        )
+    return name
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
     # --- Guarantees: must be equal on every member -----------------------------------------
-    # The replication factor. With fewer than `n` members, every member is a replica.
+    # The replication factor that the ring was created with; `dynamo cluster replicas` changes the
+    # current one. With fewer than `n` members, every member is a replica.
     n: int = 3
     # Default number of replicas that must respond to a read and acknowledge a write. 0 means a
     # quorum of n. With r + w > n, a strict read sees the last acknowledged write.
@@ -98,8 +113,13 @@ class Config:
     # for them.
     exchange_bytes_per_s: int = 8 << 20
 
+    # --- Sites: must be equal on every member --------------------------------------------------
+    # The name of the site in which the ring was created.
+    first_site: str = DEFAULT_SITE
+
     def __post_init__(self) -> None:
-        for field in fields(self):
+        check_site_name(self.first_site)
+        for field in fields(self)[:-1]:
             value = getattr(self, field.name)
             if type(value) is not int:
                 raise ValueError(f"{field.name} must be a whole number, not {value!r}")

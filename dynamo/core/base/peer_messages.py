@@ -204,6 +204,18 @@ class KeysAre(Message, tag=46):
     counts: int  # whether the sender counts as synced for the partition, after reading the page
 
 
+class AskLag(Message, tag=91):
+    """Ask how old the receiver's writes can be that other sites lack (see `site_lag`)."""
+
+    req: int
+
+
+class LagIs(Message, tag=92):
+    req: int
+    view: int
+    ages_ms: dict[str, int]  # by site; a site is omitted while there is no bound
+
+
 # --- peer -> peer: cluster state ------------------------------------------------------------------
 # The first three messages include the sender's feature level; see `releases`.
 
@@ -240,6 +252,7 @@ class Origin(Message, tag=88):
 
     ring: tuple[int, ...] | None
     generation: int
+    sites: int = 0  # 1: the ring uses sites or has changed N (see `releases.mark_sites_in_use`)
 
 
 class AskFounder(Message, tag=89):

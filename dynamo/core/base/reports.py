@@ -49,7 +49,7 @@ class LinkStats(NamedTuple):
 
 
 class RingSummary(TypedDict):
-    """`copies` is the configured replication factor; `n` is capped at the number of nodes."""
+    """`copies` is the replication factor of the node's site; `n` is capped at its node count."""
 
     version: int
     partitions: int
@@ -112,6 +112,20 @@ class Identity(TypedDict):
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 
 
+class Lag(TypedDict):
+    """Upper bounds on the replication lag, in ms. An entry is omitted while it has no bound.
+
+    `sites` is this node's knowledge: source site -> target site -> bound. `own` covers only this
+    node's writes, by target site, and is more recent. The `own` bounds of all `members` of a site
+    can be combined if their `view` is equal (see `site_lag`).
+    """
+
+    sites: dict[str, dict[str, int]]
+    own: dict[str, int]
+    members: list[str]
+    view: int
+
+
 class Status(Identity):
     """A node's overall status."""
 
@@ -127,7 +141,10 @@ class Status(Identity):
     wall_ms: int
     durability: str
     ring: RingSummary
-    settings: NotRequired[dict[str, int]]
+    settings: NotRequired[dict[str, int]]  # as configured; `n` is that of the ring's creation
+    site: NotRequired[str]
+    first_site: NotRequired[str]
+    lag: NotRequired[Lag]  # only in a ring with several sites
     writable: bool
     directory_error: NotRequired[str]  # why it is not writable, unless its disk is full
     peers: dict[str, str]
@@ -273,6 +290,7 @@ class Member(TypedDict):
     node: str
     address: str
     peer: str
+    site: NotRequired[str]  # "" until the node has joined
     zone: str
     weight: int
     status: str
@@ -284,10 +302,15 @@ class Member(TypedDict):
 
 
 class StagedChange(TypedDict):
-    """One staged change. The optional fields depend on the verb."""
+    """One staged change. The optional fields depend on the verb.
+
+    For the verb "replicas", `node` is not a node but the name by which the change can be cleared.
+    """
 
     verb: str
     node: str
+    site: NotRequired[str]
+    replicas: NotRequired[int]
     by: NotRequired[str]
     weight: NotRequired[int]
     force: NotRequired[bool]
@@ -401,6 +424,7 @@ class PlanNode(TypedDict):
     """A node's partition counts before and after a planned change."""
 
     node: str
+    site: NotRequired[str]
     zone: str
     weight: int
     status: str
@@ -411,8 +435,20 @@ class PlanNode(TypedDict):
     replicas_after: int
 
 
+class PlanSite(TypedDict):
+    """A site's replication factor before and after a planned change, and its remaining members."""
+
+    site: str
+    n_now: int
+    n_after: int
+    nodes: int
+
+
 class Plan(Staged):
-    """The estimated cost and risks of the staged changes."""
+    """The estimated cost and risks of the staged changes.
+
+    `lowered` says, for each site whose replication factor falls, which failures then lose data.
+    """
 
     plan: str
     ring: int
@@ -428,6 +464,9 @@ class Plan(Staged):
     violations: list[str]
     warnings: list[str]
     loss: str
+    sites: NotRequired[list[PlanSite]]
+    bytes_between_sites: NotRequired[int]
+    lowered: NotRequired[list[str]]
 
 
 class Committed(TypedDict):

@@ -76,6 +76,8 @@ class Network:
         self._held: dict[tuple[str, str], list[Frame]] = {}
         self._slow_ms: dict[str, int] = {}  # endpoint -> added to every frame from or to it
         self._kept: list[tuple[str, str, Frame]] = []
+        self.sites: dict[str, str] = {}  # endpoint -> site; one that is not listed is near all
+        self.site_delay_ms = 0  # added to every frame between two sites
         self.counts = dict.fromkeys(COUNTED, 0)
 
     def send(
@@ -123,7 +125,7 @@ class Network:
         if self._dropping or self._holding or not self._every_frame_once:
             return -1
         self.counts["sent"] += 1
-        if self._spread_ms and not self._slow_ms:  # a shortcut for the common case
+        if self._spread_ms and not self._slow_ms and not self.sites:  # a shortcut for the common case
             return self._conditions.delay_ms + int(self._rng.random() * self._spread_ms)
         return self._delay_ms(source, target)
 
@@ -161,6 +163,8 @@ class Network:
             delay += int(draw() * weather.straggle_ms)
         if self._slow_ms:
             delay += self._slow_ms.get(source, 0) + self._slow_ms.get(target, 0)
+        if (site := self.sites.get(source)) and self.sites.get(target, site) != site:
+            delay += self.site_delay_ms
         return delay
 
     @property
