@@ -20,10 +20,12 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from dynamo.client.errors import ConfigurationError
+from dynamo.core.base.config import check_site_name
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 
 CONTEXT_BYTES_DEFAULT = 128 << 20
+SITES_MAX = 16
 DEFAULT_PORT = 7001
 DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 
@@ -75,6 +77,11 @@ class Options:
     # Whether a call that cannot reach the ring's default quorum uses the nodes that respond. It can
     # be set per view.
     always_available: bool = False
+    # The only site whose nodes are used; "" for the oldest one.
+    site: str = ""
+    # How many sites must meet the consistency level: a count, ALL, or DEFAULT for the local one. It
+    # can be set per view.
+    sites: int = DEFAULT
 
 
 # --- single values ----------------------------------------------------------------------------
@@ -91,6 +98,17 @@ def level(name: str, value: Any) -> int:
     raise ConfigurationError(
         f"{name} must be a count of at least 1, 'one', 'quorum' or 'all', not {value!r}"
     )
+
+
+def site_count(name: str, value: Any) -> int:
+    """Convert a number of sites to its wire value. One site is the default."""
+    if value == "all":
+        return ALL
+    if type(value) is not int or not 1 <= value <= SITES_MAX:
+        raise ConfigurationError(
+            f"{name} must be a count from 1 to {SITES_MAX} or 'all', not {value!r}"
+        )
+    return DEFAULT if value == 1 else value
 
 
 def as_seconds(duration: Seconds) -> float:
@@ -135,6 +153,13 @@ def _text(name: str, value: Any) -> str:
     return value
 
 
+def _site(name: str, value: Any) -> str:
+    try:
+        return "" if value == "" else check_site_name(value)
+    except ValueError as error:
+        raise ConfigurationError(f"{name}: {error}") from None
+
+
 def _reaction(name: str, value: Any) -> str:
     if value not in ("warn", "raise"):
         raise ConfigurationError(f"{name} must be 'warn' or 'raise', not {value!r}")
@@ -169,6 +194,10 @@ def _level_text(name: str, text: str) -> int:
     return level(name, int(text) if text.isdecimal() else text)
 
 
+def _sites_text(name: str, text: str) -> int:
+    return site_count(name, int(text) if text.isdecimal() else text)
+
+
 def _flag_text(name: str, text: str) -> bool:
     if text not in ("true", "false", "1", "0", "yes", "no"):
         raise ConfigurationError(f"{name} must be true or false, not {text!r}")
@@ -200,6 +229,7 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "w": ("w", level, _level_text),
     "pr": ("pr", level, _level_text),
     "pw": ("pw", level, _level_text),
+    "sites": ("sites", site_count, _sites_text),
     "sloppy": ("sloppy", _flag, _flag_text),
     "durable": ("durable", _flag, _flag_text),
     "always_available": ("always_available", _flag, _flag_text),
@@ -208,6 +238,7 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "write_back": ("write_back", _maybe_flag, _flag_text),
     "bucket": ("bucket", bucket_name, None),
     "codec": ("codec", _text, _text),
+    "site": ("site", _site, _site),
     "via": ("via", _text, _text),
     "key": ("key", _text, _text),
     "switch_ring": ("switch_ring", _flag, _flag_text),
@@ -222,6 +253,7 @@ PER_VIEW = (
     "w",
     "pr",
     "pw",
+    "sites",
     "sloppy",
     "durable",
     "always_available",

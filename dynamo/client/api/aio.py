@@ -72,6 +72,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         *,
         r: Level | None = None,
         pr: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
@@ -84,6 +85,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         *,
         r: Level | None = None,
         pr: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
@@ -95,6 +97,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         *,
         r: Level | None = None,
         pr: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
@@ -103,10 +106,11 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         Siblings are merged, or raise ConflictError if there is no merge function. `r` is the read
         consistency level: a count, "one", "quorum" or "all". `pr` is how many of the responses must
-        come from primary replicas. `timeout` is in seconds. Raises QuorumUnavailable or
-        QuorumTimeout if too few replicas respond.
+        come from primary replicas. `sites` is how many sites must each meet that level: a count or
+        "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too few
+        replicas respond.
         """
-        options = ReadArgs(r, pr, sloppy, timeout)
+        options = ReadArgs(r, pr, sloppy, timeout, sites)
         return await self._driver.run(operations.get(self._calls, key, default, options, merge))
 
     async def read(
@@ -115,6 +119,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         *,
         r: Level | None = None,
         pr: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         explain: bool = False,
@@ -123,7 +128,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
-        flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout))
+        flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout, sites))
         return await self._driver.run(explained(flow) if explain else flow)
 
     async def put(
@@ -135,6 +140,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         if_match: Entry[Any] | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
         ttl: Seconds | None = None,
@@ -149,10 +155,11 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         during failures.
 
         `w` is the write consistency level: a count, "one", "quorum" or "all". `pw` is how many
-        acknowledgements must come from primary replicas. `ttl` and `timeout` are seconds or a
-        timedelta. After QuorumTimeout, the write may still be applied.
+        acknowledgements must come from primary replicas. `sites` is how many sites must each meet
+        that level: a count or "all". `ttl` and `timeout` are seconds or a timedelta. After
+        QuorumTimeout, the write may still be applied.
         """
-        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout)
+        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put(self._calls, key, value, context, options, if_match)
         return await self._driver.run(explained(flow) if explain else flow)
 
@@ -165,13 +172,14 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         if_match: Entry[Any] | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
         timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
         """Delete a key. A missing key is not an error. The options are those of `put`."""
-        options = WriteArgs(w, pw, sloppy, durable, timeout=timeout)
+        options = WriteArgs(w, pw, sloppy, durable, timeout=timeout, sites=sites)
         flow = operations.delete(self._calls, key, context, options, if_match)
         return await self._driver.run(explained(flow) if explain else flow)
 
@@ -182,6 +190,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         ttl: Seconds | None = None,
         *,
         w: Level | None = None,
+        sites: Level | None = None,
         timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the key has none, and return whether it was stored.
@@ -189,7 +198,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         In a healthy ring, exactly one of several racing calls returns True. This is not a lock:
         during failures several can succeed, and their values become siblings.
         """
-        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         return await self._driver.run(conditional.add(self._calls, key, value, options))
 
     async def touch(
@@ -198,6 +207,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         ttl: Seconds | None,
         *,
         w: Level | None = None,
+        sites: Level | None = None,
         timeout: Seconds | None = None,
     ) -> bool:
         """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
@@ -205,17 +215,22 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This writes a new version of the value, which can survive a concurrent delete during
         failures. Siblings are merged, or raise ConflictError if there is no merge function.
         """
-        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         return await self._driver.run(conditional.touch(self._calls, key, options))
 
     async def ttl(
-        self, key: Key, *, r: Level | None = None, timeout: Seconds | None = None
+        self,
+        key: Key,
+        *,
+        r: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
     ) -> float | None:
         """Return the seconds until a key expires, or None if it has no expiry.
 
         Raises KeyMissing if the key has no value.
         """
-        options = ReadArgs(r=r, timeout=timeout)
+        options = ReadArgs(r=r, timeout=timeout, sites=sites)
         return await self._driver.run(conditional.time_left(self._calls, key, options))
 
     async def modify(
@@ -225,6 +240,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         default: Any = None,
         *,
         w: Level | None = None,
+        sites: Level | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
@@ -236,7 +252,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This is not a lock: during node failures or network partitions, two calls can succeed and
         create siblings. The existing expiry is kept unless `ttl` is given.
         """
-        options = WriteArgs(w=w, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         value: T = await self._driver.run(
             writing.modify(self._calls, key, fn, default, options, merge)
         )
@@ -267,6 +283,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         *,
         r: Level | None = None,
         pr: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
@@ -277,7 +294,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         `progress` is called periodically with the number of completed keys.
         """
-        options = ReadArgs(r, pr, sloppy, timeout)
+        options = ReadArgs(r, pr, sloppy, timeout, sites)
         flow = operations.get_many(self._calls, keys, options, merge, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
@@ -289,6 +306,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         context: Auto | None = AUTO,
         w: Level | None = None,
         pw: Level | None = None,
+        sites: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
         ttl: Seconds | None = None,
@@ -297,7 +315,7 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         progress: Progress | None = None,
     ) -> Results:
         """Store many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout)
+        options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put_many(self._calls, items, context, options, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)
@@ -307,13 +325,14 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         keys: Iterable[Key],
         *,
         w: Level | None = None,
+        sites: Level | None = None,
         durable: bool | None = None,
         timeout: Seconds | None = None,
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
         """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
-        options = WriteArgs(w=w, durable=durable, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, timeout=timeout, sites=sites)
         flow = operations.delete_many(self._calls, keys, options, raise_on_error, progress)
         results = await self._driver.run_batch(flow)
         return results._for_caller(failure_logger)

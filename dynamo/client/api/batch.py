@@ -44,12 +44,13 @@ class BatchBase(Generic[T]):
         *,
         context: Auto | None = AUTO,
         w: Level | None = None,
+        sites: Level | None = None,
         durable: bool | None = None,
         ttl: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a put. If a key is changed more than once, only the last change is sent."""
-        options = WriteArgs(w=w, durable=durable, ttl=ttl, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, ttl=ttl, timeout=timeout, sites=sites)
         self._add(key, partial(operations.put, self._view._calls, key, value, context, options))
 
     def delete(
@@ -58,11 +59,12 @@ class BatchBase(Generic[T]):
         *,
         context: Auto | None = AUTO,
         w: Level | None = None,
+        sites: Level | None = None,
         durable: bool | None = None,
         timeout: Seconds | None = None,
     ) -> None:
         """Queue a delete."""
-        options = WriteArgs(w=w, durable=durable, timeout=timeout)
+        options = WriteArgs(w=w, durable=durable, timeout=timeout, sites=sites)
         self._add(key, partial(operations.delete, self._view._calls, key, context, options))
 
     def _add(self, key: Key, begin: Callable[[], Flow[Written]]) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls.batch import Flow, Key
@@ -19,7 +20,7 @@ from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts, logical_time
 from dynamo.client.errors import ConfigurationError, KeyInvalid, WrongType
 from dynamo.client.merge import Merge
-from dynamo.client.options import Level, Options, Seconds, level, seconds_ms
+from dynamo.client.options import Level, Options, Seconds, level, seconds_ms, site_count
 from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
@@ -36,6 +37,7 @@ class ReadArgs(msgspec.Struct, frozen=True, gc=False):
     pr: Level | None = None
     sloppy: bool | None = None
     timeout: Seconds | None = None
+    sites: Level | None = None
 
 
 class WriteArgs(msgspec.Struct, frozen=True, gc=False):
@@ -47,6 +49,7 @@ class WriteArgs(msgspec.Struct, frozen=True, gc=False):
     durable: bool | None = None
     ttl: Seconds | None = None
     timeout: Seconds | None = None
+    sites: Level | None = None
 
 
 DEFAULT_READ, DEFAULT_WRITE = ReadArgs(), WriteArgs()
@@ -148,7 +151,9 @@ class CallContext:
         self.availability = m.ALWAYS_AVAILABLE if options.always_available else 0
         self.conditional_availability = 0
         # Most calls give no options of their own.
-        self._default_get = GetParams(options.r, options.pr, self._flags(None, False))
+        self._default_get = GetParams(
+            options.r, options.pr, self._flags(None, False), options.sites
+        )
         self._default_put_flags = self._flags(None, None)
 
     @property
@@ -219,7 +224,10 @@ class CallContext:
                 options.r if read.r is None else level("r", read.r),
                 options.pr if read.pr is None else level("pr", read.pr),
                 self._flags(read.sloppy, False),
+                options.sites,
             )
+        if read.sites is not None:
+            params = replace(params, sites=site_count("sites", read.sites))
         if flags:
             params = params.with_flags(flags)
         return Op(m.Get, full, until, params, m.CAUSAL, b"", options.tries)
@@ -262,6 +270,7 @@ class CallContext:
             flags,
             0 if write.ttl is None else seconds_ms("ttl", write.ttl),
             payload,
+            sites=options.sites if write.sites is None else site_count("sites", write.sites),
         )
 
     def put_op(

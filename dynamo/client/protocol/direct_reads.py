@@ -37,7 +37,7 @@ class DirectReads:
         params = op.params
         fallbacks.asked += 1
         flags = params.flags & _COORDINATOR_FLAGS
-        if params.pr or flags != m.SLOPPY or op.pin or op.notes is not None:
+        if params.pr or params.sites or flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
         needed = resolve_level(params.r, ring.r, ring.n)
         owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]

@@ -79,6 +79,7 @@ class Engine(RequestRouter):
         max_queued_bytes: int = 64 << 20,
         metrics: ClientMetrics | None = None,
         switch_ring: bool = True,
+        site: str = "",
     ) -> None:
         super().__init__()
         self.id = f"c{rng.getrandbits(64):016x}"
@@ -92,7 +93,7 @@ class Engine(RequestRouter):
         self._via = via
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
-        self._outbox = Outbox()
+        self._outbox = Outbox(site)
         self._discovery = RingDiscovery(seeds, via, self._outbox)
         self._nodes = self._discovery.nodes
         self.outage = Outage(self._discovery)

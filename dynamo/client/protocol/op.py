@@ -140,9 +140,9 @@ class Op:
             self.size += len(context) + len(params.payload)
             self.at_most_once = params.flags & (m.UPDATE | m.EDIT) == m.UPDATE
             if params.flags & m.ALWAYS_AVAILABLE:
-                self.may_degrade = is_degradable(params.w, params.flags)
+                self.may_degrade = not params.sites and is_degradable(params.w, params.flags)
         elif type(params) is GetParams and params.flags & m.ALWAYS_AVAILABLE:
-            self.may_degrade = is_degradable(params.r, params.flags)
+            self.may_degrade = not params.sites and is_degradable(params.r, params.flags)
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
@@ -285,7 +285,7 @@ class Attempt:
         if op.kind is m.Get:
             get = op.params
             flags = get.flags | self.flags
-            return m.Get(self.req, left_ms, op.key, version, 0, get.r, get.pr, flags)
+            return m.Get(self.req, left_ms, op.key, version, 0, get.r, get.pr, flags, get.sites)
         if op.kind is m.Range:
             return m.Range(self.req, left_ms, op.key, *astuple(op.params))
         return op.kind(self.req, left_ms, *astuple(op.params))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dynamo.client.protocol.op import Attempt, NodeState, Op
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
-from dynamo.core.base.messages import Message
+from dynamo.core.base.messages import Message, Ring
 
 # A larger frame would delay everything behind it (32 KiB take 13 us to send).
 FRAME_BYTES_MAX = 256 << 10
@@ -14,9 +16,10 @@ FRAME_BYTES_MAX = 256 << 10
 class Outbox:
     """The attempts that the driver has not collected yet, in order per node."""
 
-    __slots__ = ("_dirty", "_req", "sent")
+    __slots__ = ("_dirty", "_req", "_site", "sent")
 
-    def __init__(self) -> None:
+    def __init__(self, site: str = "") -> None:
+        self._site = site  # for the RING requests that name none
         self._dirty: dict[NodeState, None] = {}
         self._req = 0
         self.sent = 0
@@ -50,7 +53,10 @@ class Outbox:
                 if batch and size + cost > FRAME_BYTES_MAX:
                     frames.append((node.address, batch))
                     batch, size = [], 0
-                batch.append(item.message(now_ms, version, timeout_ms_max))
+                message = item.message(now_ms, version, timeout_ms_max)
+                if type(message) is Ring and not message.site:
+                    message = replace(message, site=self._site)
+                batch.append(message)
                 self.sent += 1
                 size += cost
             if batch:

@@ -22,6 +22,7 @@ class GetParams(Params, frozen=True):
     r: int = m.DEFAULT
     pr: int = m.DEFAULT
     flags: int = 0
+    sites: int = m.DEFAULT
 
     def with_flags(self, flags: int) -> GetParams:
         """Return a copy that also has these flags."""
@@ -39,6 +40,7 @@ class PutParams(Params, frozen=True):
     expires_ms: int = 0
     stamp_ms: int = 0
     reservation: int = 0
+    sites: int = m.DEFAULT
 
     def with_flags(self, flags: int) -> PutParams:
         """Return a copy that also has these flags."""
@@ -50,6 +52,7 @@ class RingParams(Params, frozen=True):
 
     known_version: int = 0
     node: str = ""
+    site: str = ""  # "" for the client's own
 
 
 class StatusParams(Params, frozen=True):

@@ -86,9 +86,13 @@ def _leading_overwrites(waiting: dict[Op, None]) -> list[Op]:
     run: list[Op] = []
     for op in waiting:
         is_plain = op.kind is m.Put and m.is_plain_overwrite(op.flags)
-        if run and not (is_plain and (op.flags, op.levels) == (run[0].flags, run[0].levels)):
+        if run and not (is_plain and _options(op) == _options(run[0])):
             break
         run.append(op)
         if not is_plain or len(run) > OVERWRITES_MAX:
             break
     return run
+
+
+def _options(put: Op) -> tuple[int, ...]:
+    return put.flags, put.params.sites, *put.levels
