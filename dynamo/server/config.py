@@ -3,6 +3,7 @@
     [node]      name data_dir client peer metrics key_file zone durability interval_ms
                 requests_per_s faults log log_level listen drain_ms
     [cluster]   name secret_file admin_key seeds founders bootstrap_expect n r w partitions
+                first_site
     [tuning]    any other field of `dynamo.core.base.config.Config`
     [[members]] name client peer key zone weight; each initial member, including this node
 
@@ -41,7 +42,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo.core.base.config import Config
+from dynamo.core.base.config import DEFAULT_SITE, Config
 from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
@@ -125,6 +126,8 @@ class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
     founders: list[str] = []
     # Short for the founders NAME-0, NAME-1 and so on, where NAME is the cluster's name.
     bootstrap_expect: int = 0
+    # The site in which the ring was created. Other sites are named by `dynamo cluster join --site`.
+    first_site: str = DEFAULT_SITE
 
 
 class MemberSection(msgspec.Struct, forbid_unknown_fields=True):
@@ -137,7 +140,7 @@ class MemberSection(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _TUNING_DEFAULTS = {item.name: item.default for item in fields(Config)}
-_IN_CLUSTER = ("n", "r", "w", "partitions")
+_IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
 TuningSection = msgspec.defstruct(
     "TuningSection",
     [(name, int, default) for name, default in _TUNING_DEFAULTS.items() if name not in _IN_CLUSTER],
@@ -340,6 +343,11 @@ def _check_keys(raw: dict[str, Any], sections: dict[str, Any], members: Any) -> 
 
 def _check_section(title: str, values: dict[str, Any], kind: Any) -> None:
     for key in values:
+        if key == "site":
+            raise ConfigError(
+                f"unknown key in {title} 'site'; name a new ring's site with cluster.first_site, "
+                "and the site of a joining node with: dynamo cluster join NODE --site SITE"
+            )
         if key not in kind.__struct_fields__:
             raise ConfigError(unknown_name_error(f"key in {title}", key, kind.__struct_fields__))
 

@@ -150,8 +150,9 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     """Validate configuration files without starting a node.
 
     Runs the startup checks and writes nothing. Several files are also compared: nodes of one ring
-    must agree on the members, cluster name, secret, n, r, w and partitions. If a node has a data
-    directory, its file must also match the values stored there.
+    must agree on the members, cluster name, secret, n, r, w, partitions and first site. If a node
+    has a data directory, its file must also match the values stored there. The setting n stays
+    that of the ring's creation, even after `dynamo cluster replicas`.
     """
     from dynamo.server.config import ConfigError, load
 
@@ -215,23 +216,15 @@ def _print_checked(
 
 def _stored_differences(settings: Settings) -> list[str]:
     """Describe the settings that differ from those in the node's data directory."""
-    if settings.durability == "memory" or not os.path.exists(settings.data_dir / "CURRENT"):
-        return []
-    from dynamo.core.base.spaces import RING
+    from dynamo.cli.nodes.stored_settings import read_stored
     from dynamo.core.cluster import fixed_settings
-    from dynamo.storage import StoreError
-    from dynamo.storage.offline import read_space
 
-    try:
-        label, rows = read_space(settings.data_dir, RING)
-    except StoreError:  # the node repairs or reports this when it starts
-        return []
+    label, stored, _ = read_stored(settings)
     if label != settings.label:
         return [
             f"{settings.data_dir} belongs to {label!r}, not to {settings.label!r}: the cluster "
             "name, secret file and partitions cannot be changed"
         ]
-    stored = fixed_settings.with_stored_n(settings.config, rows)
     return fixed_settings.mismatches(settings.config, stored)
 
 
@@ -252,6 +245,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
             ("r", one.config.r, other.config.r),
             ("w", one.config.w, other.config.w),
             ("partitions", one.config.partitions, other.config.partitions),
+            ("first site", one.config.first_site, other.config.first_site),
             ("secret", one.cluster.secret, other.cluster.secret),
         ):
             if here != there:
@@ -273,6 +267,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init --nodes 5 --name shop --client-port 8001 --peer-port 8101
     dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines, secured
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
+    dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
     """
 )
 @click.argument("directory", type=click.Path(path_type=Path), required=False, metavar="[DIR]")
@@ -311,6 +306,12 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     help="Zone of the new nodes; requires --join. Replicas are spread across zones where possible.",
 )
 @click.option(
+    "--site",
+    metavar="SITE",
+    help="Name of a new ring's first site. With --join, the site that the printed next steps add "
+    "the nodes to.",
+)
+@click.option(
     "--client-port",
     type=click.IntRange(1, 65_435),
     help="First client port. Default: 7001, or the ring's next port with --join.",
@@ -339,7 +340,13 @@ def init(
     nodes and overwrites nothing without --force.
     """
     from dynamo.cli.nodes.config_init import write, write_joiners
+    from dynamo.core.base.config import check_site_name
 
+    if wanted["site"] is not None:
+        try:
+            check_site_name(wanted["site"])
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--site") from None
     places = _hosts(hosts, nodes)
     if join is None:
         if zone:

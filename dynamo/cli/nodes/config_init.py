@@ -8,6 +8,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,9 @@ from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_keys
+from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
+from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.server.initial_keys import INITIAL_ADMIN
 from dynamo.textfile import EncodingError, read_text
 
@@ -54,7 +57,7 @@ name = "{cluster}"
 """
 _FOUNDER = """\
 secret_file = "cluster.secret"  # {secret}
-{admin}n = {n}  # replication factor
+{admin}{first_site}n = {n}  # initial replication factor; change it with `dynamo cluster replicas`
 r = 0  # replicas that must respond to a read; 0 means a quorum
 w = 0  # replicas that must acknowledge a write; 0 means a quorum
 
@@ -67,7 +70,7 @@ secret_file = {secret}  # the ring's shared secret, required to connect to other
 # Peer addresses used to discover the ring. One reachable seed is enough.
 seeds = {seeds}
 # These settings must match the rest of the ring.
-n = {n}
+{first_site}n = {n}  # the initial replication factor, even if the current one differs
 r = {r}
 w = {w}
 partitions = {partitions}
@@ -90,6 +93,7 @@ def write(
     durability: str,
     client_port: int | None,
     peer_port: int | None,
+    site: str | None = None,
 ) -> None:
     """Write and validate the configuration of a new ring, then print the next steps."""
     nodes = len(hosts)
@@ -120,7 +124,8 @@ def write(
             admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} can issue other access keys\n'
             if keys
             else "",
-            n=COPIES,  # also where there are fewer nodes: it is fixed, and the ring may grow
+            first_site=_first_site_line(site or DEFAULT_SITE),
+            n=COPIES,  # also where there are fewer nodes: the ring may grow
             members=listed,
         )
         file.write_text(text, "utf-8")
@@ -152,6 +157,13 @@ def _key_of(public: str | None) -> str:
     return f'key = "{public}"\n' if public else ""
 
 
+def _first_site_line(site: str) -> str:
+    """The default is omitted, because releases before 0.5.0 reject the setting."""
+    if site == DEFAULT_SITE:
+        return ""
+    return f'first_site = "{site}"  # where the ring was created; the same on nodes of every site\n'
+
+
 # --- nodes that join ------------------------------------------------------------------------------
 
 
@@ -165,11 +177,14 @@ def write_joiners(
     client_port: int | None,
     peer_port: int | None,
     zone: str,
+    site: str | None = None,
 ) -> None:
     """Write configuration files for nodes that join the ring configured in `join`."""
     from dynamo.server.config import load
 
     known = load(join, {}, make=False)
+    stored = read_stored(known)
+    known = replace(known, config=stored.config)
     directory = directory or join.parent
     names, clients, peers = _taken(known, {join.parent, directory}, hosts)
     number = 1 + max((int(x[1:]) for x in names if re.fullmatch(r"n[0-9]{1,6}", x)), default=0)
@@ -194,7 +209,10 @@ def write_joiners(
         )
         file.write_text(text, "utf-8")
     _check(directory, [*files], key_files)
-    _print_joiners(shell, files, known.key is not None)
+    changes = [suggest.command("cluster join", member["name"], site=site) for member in members]
+    if site not in (None, known.config.first_site) and f"f/{site}".encode() not in stored.rows:
+        changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}"))
+    _print_joiners(shell, files, known.key is not None, changes)
     _warn_of_ports(shell, members)
 
 
@@ -249,6 +267,7 @@ def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) ->
     return {
         "secret": json.dumps(os.path.relpath(secret, directory)),
         "seeds": json.dumps(peers),
+        "first_site": _first_site_line(known.config.first_site),
         "n": known.config.n,
         "r": known.config.r,
         "w": known.config.w,
@@ -257,12 +276,12 @@ def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) ->
     }
 
 
-def _print_joiners(shell: Shell, files: dict[Path, MemberAddresses], keys: bool) -> None:
-    names = [member["name"] for member in files.values()]
+def _print_joiners(
+    shell: Shell, files: dict[Path, MemberAddresses], keys: bool, changes: list[str]
+) -> None:
     commands = [suggest.command("keys admit", f.with_suffix(".key")) for f in files]
     commands = [*(commands if keys else []), *_starts(files)]
-    commands += [suggest.command("cluster join", name) for name in names]
-    commands += [suggest.command("cluster plan"), suggest.command("cluster commit")]
+    commands += [*changes, suggest.command("cluster plan"), suggest.command("cluster commit")]
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "next": commands})
         return
