@@ -3,7 +3,8 @@
 `ring.json` records the node count, replication factor and partition count, so that the ring cannot
 be reopened with values that would misplace its keys. It also records each node's name, zone and
 ports, and whether it is an initial member. Ports are reused because nodes store their peers'
-addresses; if one is taken, new ports are chosen.
+addresses; if one is taken, new ports are chosen. Sites are recorded only if they are named, so
+that earlier releases can open every other ring.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.core.base.config import Config
+from dynamo.core.base.config import Config, check_site_name
 from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES
@@ -31,10 +32,11 @@ LOCAL = {
     # A hint or repair that is lost in transit is sent again after this long.
     "background_timeout_ms": 2_000,
 }
-IN_CLUSTER = ("n", "r", "w", "partitions")
+IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
 IN_NODE = ("interval_ms", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
+SITES_MAX = 16
 HOST = "127.0.0.1"
 
 
@@ -50,6 +52,10 @@ class NodeEntry(NamedTuple):
     founder: bool = True
     client_port: int = 0
     peer_port: int = 0
+    site: str = ""  # the site that the node has joined or is to join, if it was named
+
+    def to_json(self) -> Sequence[object]:
+        return self if self.site else self[:-1]
 
 
 NODES = 3  # default size of a new ring
@@ -75,6 +81,24 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
             raise ConfigurationError(
                 f"{level}={getattr(config, level)} can never be met by {nodes} nodes"
             )
+
+
+def check_sites(sites: object, nodes: int | None, options: dict[str, Any]) -> dict[str, int]:
+    """Return the node count of each site. Raises ConfigurationError."""
+    if not isinstance(sites, Mapping) or not 1 <= len(sites) <= SITES_MAX:
+        raise ConfigurationError(
+            f'sites must map 1 to {SITES_MAX} names to node counts, such as {{"eu": 3, "us": 3}}, '
+            f"not {sites!r:.100}"
+        )
+    for site, count in sites.items():
+        try:
+            check_site_name(site)
+            check(count, "memory", options)
+        except (ValueError, ConfigurationError) as error:
+            raise ConfigurationError(f"site {site!r:.50}: {error}") from None
+    if nodes not in (None, sum(sites.values())) or "first_site" in options:
+        raise ConfigurationError("sites determines nodes and first_site: omit them")
+    return dict(sites)
 
 
 def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
@@ -119,10 +143,33 @@ def resolve_path(path: str | Path) -> Path:
         raise ConfigurationError(f"path {str(path)!r}: {error}") from None
 
 
-def initial_members(nodes: int, zones: Sequence[str]) -> list[NodeEntry]:
-    """The nodes of a new ring."""
-    numbers = range(nodes)
-    return [NodeEntry(f"n{at + 1}", zones[at % len(zones)] if zones else "") for at in numbers]
+def initial_members(
+    nodes: int, zones: Sequence[str], sites: Mapping[str, int] | None = None
+) -> list[NodeEntry]:
+    """The nodes of a new ring. Those of the first site create it."""
+    entries: list[NodeEntry] = []
+    for number, (site, count) in enumerate((sites or {"": nodes}).items()):
+        for at in range(count):
+            zone = zones[at % len(zones)] if zones else ""
+            entries.append(NodeEntry(f"n{len(entries) + 1}", zone, number == 0, site=site))
+    return entries
+
+
+def adopt_first_site(options: dict[str, Any], existing: Mapping[str, Any]) -> None:
+    """Set the first site in `options` to that of an existing ring, even if it was removed."""
+    options.pop("first_site", None)
+    if "first_site" in existing:
+        options["first_site"] = existing["first_site"]
+
+
+def check_site_sizes(path: Path, sites: Mapping[str, list[str]], wanted: Mapping[str, int]) -> None:
+    """Raise ConfigurationError unless the ring's sites have the wanted numbers of nodes."""
+    actual = {site: len(names) for site, names in sites.items()}
+    if actual != wanted:
+        raise ConfigurationError(
+            f"{path} holds a ring with sites={actual}, not sites={wanted}: use the same sites, "
+            "omit them, or use another path"
+        )
 
 
 def load_layout(
@@ -131,19 +178,20 @@ def load_layout(
     """Return the nodes of the ring at `path`, or `new` if there is none.
 
     Raises ConfigurationError if the layout differs. The node count matters only if
-    `has_fixed_size`.
+    `has_fixed_size`. `options` gets the ring's first site.
     """
     file = path / "ring.json"
     if not file.exists():
         return new
     saved = json.loads(file.read_text())
     entries = [NodeEntry(*entry) for entry in saved.pop("places", ())] or new
+    adopt_first_site(options, saved)
     shape = _dimensions(len(new) if has_fixed_size else saved["nodes"], options)
     if saved != shape:
         raise ConfigurationError(
             f"{path} holds a ring with {_settings_text(saved)}, not {_settings_text(shape)}: use "
             "the same settings or another path. To resize a ring, open it and call `add_node` and "
-            "`change`"
+            "`change`. To change its replication factor, call `set_replicas`"
         )
     return entries
 
@@ -177,7 +225,7 @@ def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, A
 def save_layout(path: Path, entries: Iterable[NodeEntry], options: dict[str, Any]) -> None:
     """Save the layout for `load_layout`."""
     listed = list(entries)
-    shape = _dimensions(len(listed), options) | {"places": listed}
+    shape = _dimensions(len(listed), options) | {"places": [x.to_json() for x in listed]}
     draft = path / "ring.json.new"
     draft.write_text(json.dumps(shape) + "\n")
     draft.replace(path / "ring.json")
@@ -188,6 +236,7 @@ def _dimensions(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
         "nodes": nodes,
         "n": options.get("n", CORE_DEFAULTS["n"]),
         "partitions": options["partitions"],
+        **({"first_site": options["first_site"]} if "first_site" in options else {}),
     }
 
 

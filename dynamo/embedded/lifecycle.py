@@ -27,6 +27,7 @@ from typing import Any, Self
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import after_atexit
+from dynamo.core.base import reports
 from dynamo.embedded import copies, layout
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import namespace
@@ -49,6 +50,7 @@ READY_S = 60.0
 READY_DEGRADED_S = 3.0
 # How long closing waits for the lock. The nodes notice the last user's exit in any case.
 LEAVE_S = 10.0
+DEPARTED = ("left", "removed")
 NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
 
 
@@ -62,8 +64,13 @@ class RingLifecycle:
         durability: str,
         options: dict[str, Any],
         zones: Sequence[str] = (),
+        sites: Mapping[str, int] | None = None,
     ) -> None:
         self._has_fixed_size = nodes is not None  # otherwise an existing ring may have any size
+        self._site_sizes = {} if sites is None else layout.check_sites(sites, nodes, options)
+        if self._site_sizes:
+            nodes = sum(self._site_sizes.values())
+            options = options | {"first_site": next(iter(self._site_sizes))}
         self._count = count = layout.NODES if nodes is None else nodes
         layout.check(count, durability, options)
         self._zones = list(zones)
@@ -197,7 +204,7 @@ class RingLifecycle:
                 self._create(copied)
 
     def _create(self, copied: bool) -> None:
-        entries = layout.initial_members(self._count, self._zones)
+        entries = layout.initial_members(self._count, self._zones, self._site_sizes)
         if self._durability != "memory":
             entries = layout.load_layout(self.path, entries, self._options, self._has_fixed_size)
         if copied:
@@ -252,7 +259,7 @@ class RingLifecycle:
                 "durability": self._durability,
                 "options": self._options,
                 "nodes": self._members,
-                "places": list(self._entries.values()),
+                "places": [entry.to_json() for entry in self._entries.values()],
                 "sides": self._sides,
                 "cut": self._is_partitioned,
                 "network": namespace("net"),
@@ -266,6 +273,7 @@ class RingLifecycle:
             return
         if not self._is_open:
             count = self._count if self._has_fixed_size else len(running["nodes"])
+            layout.adopt_first_site(self._options, running["options"])
             mine = {"nodes": count, "durability": self._durability, **self._options}
             layout.check_running(self.path, running, mine)
         for entry in [NodeEntry(*entry) for entry in running["places"]]:
@@ -401,7 +409,7 @@ class RingLifecycle:
         """Wait until `names` are synced, and they and their reachable peers see each other as up.
 
         The wait is bounded: a partition may be unable to sync while a peer is down, or may be
-        large.
+        large. Nodes that have left the ring are ignored, even if they still run.
         """
         names = [name for name in names if name in self.nodes]
         others = [name for name in self._reachable() if name in self.nodes]
@@ -409,10 +417,12 @@ class RingLifecycle:
         began = time.monotonic()
         deadline = began + (READY_S if whole else READY_DEGRADED_S)
         while not self._are_ready(names, others):
+            departed = {x["node"] for x in self._member_reports() if x["status"] in DEPARTED}
+            names, others = ([x for x in each if x not in departed] for each in (names, others))
             for name in names:
                 self._process(name).check_alive()
             if time.monotonic() > deadline:
-                if whole and len(names) == len(self.nodes):
+                if whole and names == others:
                     raise NodeFailed(f"the ring was not ready within {READY_S:g} s")
                 return
             # Back off, because status requests slow down nodes that are starting.
@@ -449,6 +459,12 @@ class RingLifecycle:
 
     def _query_status(self, names: list[str], timeout: float) -> dict[str, dict[str, Any]]:
         return self._transport.status(self._addresses(names), "status", timeout)
+
+    def _member_reports(self) -> list[reports.Member]:
+        """What each running member reports about every node that it knows."""
+        running = self._addresses(name for name in self._reachable() if name in self.nodes)
+        views = self._transport.status(running, reports.MEMBERS, 1.0)
+        return [member for view in views.values() for member in view.get("members", [])]
 
     def __repr__(self) -> str:
         return f"<Ring {', '.join(self._members)}{'' if self._path else ' (closed)'}>"

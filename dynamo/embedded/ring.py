@@ -6,7 +6,7 @@ no root access: the nodes drop each other's frames. The nodes stop when the last
 exits, for any reason (see `lifecycle`).
 
 `add_node` starts another process, `change` assigns it partitions, and `leave` and `remove`
-decommission nodes.
+decommission nodes. Sites after the first are added by the same membership changes.
 
 Timers are shorter than a node's defaults (see `layout.LOCAL`), so that tests and demos run quickly.
 They still tolerate a busy two-core machine that stalls a process for a few hundred milliseconds.
@@ -24,6 +24,8 @@ from dynamo.admin.progress import wait_until
 from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
+from dynamo.core.base.config import DEFAULT_SITE, check_site_name
+from dynamo.embedded import layout
 from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.lifecycle import RingLifecycle
 from dynamo.embedded.processes import NodeFailed, NodeProcess
@@ -47,11 +49,13 @@ def local(
     path: str | Path | None = None,
     durability: str = "fsync",
     zones: Sequence[str] = (),
+    sites: Mapping[str, int] | None = None,
     **node_options: Any,
 ) -> Ring:
     """Create a ring of `nodes` local processes, named n1, n2, ... It starts on first use.
 
-    `nodes` defaults to the size of the ring at `path`, or 3 for a new ring.
+    `nodes` defaults to the size of the ring at `path`, or 3 for a new ring. Instead, `sites` can
+    give the node count of each site, as in {"eu": 3, "us": 3}. Each site then has `n` replicas.
 
     With `path`, data is kept in that directory, crashed nodes restart automatically, and all
     processes that open the path share the ring until the last one leaves. Without it, the ring is
@@ -63,7 +67,7 @@ def local(
 
     Raises ConfigurationError for invalid options, and NodeFailed if a node does not start.
     """
-    return Ring(nodes, path, durability, node_options, zones)
+    return Ring(nodes, path, durability, node_options, zones, sites)
 
 
 class Ring(RingLifecycle):
@@ -71,6 +75,23 @@ class Ring(RingLifecycle):
 
     It is a context manager. Without a with block, the first method call opens the ring.
     """
+
+    def _open(self) -> None:
+        super()._open()
+        if self._site_sizes:
+            with self._locked():  # other users wait until the sites have their replicas
+                layout.check_site_sizes(self.path, self.sites, self._site_sizes)
+                self._add_sites()
+
+    def _add_sites(self) -> None:
+        """Add the sites in which no node has joined yet, even after an interrupted creation."""
+        unjoined, n = self._unjoined(), self._options.get("n", layout.CORE_DEFAULTS["n"])
+        changes: list[dict[str, Any]] = []
+        for site, names in self.sites.items():
+            if unjoined.issuperset(names):
+                changes += self._replicas_changes(n, site)
+        if changes:
+            self.change(changes)
 
     # --- addresses and clients --------------------------------------------------------------------
 
@@ -86,7 +107,7 @@ class Ring(RingLifecycle):
         return f"dynamo://{self._process(name).client}"
 
     def client(self, via: str | None = None, **options: Any) -> Client:
-        """A blocking client; with `via` it talks to that node only."""
+        """A blocking client. With `via`, it uses only that node, and with `site=`, that site."""
         from dynamo.client.api.blocking import connect
 
         client = connect(self._client_url(via, options), **options)
@@ -94,7 +115,7 @@ class Ring(RingLifecycle):
         return client
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
-        """An asyncio client; with `via` it talks to that node only."""
+        """An asyncio client. With `via`, it uses only that node, and with `site=`, that site."""
         from dynamo.client.api.aio import connect_async
 
         client = connect_async(self._client_url(via, options), **options)
@@ -184,6 +205,10 @@ class Ring(RingLifecycle):
                     raise ValueError(f"{name} is in two sets of the partition")
         self._set_sides(side_of, True)
 
+    def cut_off(self, site: str) -> None:
+        """Create a network partition between a site and all other nodes, until `heal`."""
+        self.partition(self._nodes_of(site))
+
     def heal(self) -> None:
         """Remove the network partition."""
         self._set_sides({}, False)
@@ -196,11 +221,14 @@ class Ring(RingLifecycle):
 
     # --- membership changes
 
-    def add_node(self, name: str | None = None, zone: str = "") -> str:
+    def add_node(self, name: str | None = None, zone: str = "", site: str | None = None) -> str:
         """Start a node that owns no partitions yet, and return its name.
 
-        `change([{"verb": "join", "node": name}])` then rebalances data onto it.
+        `change([{"verb": "join", "node": name}])` then rebalances data onto it, in `site` if that
+        is given. `set_replicas` for that site also joins it.
         """
+        if site is not None:
+            check_site_name(site)
         with self._locked():
             # Never reuse the name of a former member, whose directory is still there.
             kept = [] if self._durability == "memory" else [x.name for x in self.path.iterdir()]
@@ -208,7 +236,7 @@ class Ring(RingLifecycle):
             name = name or next(x for x in map("n{}".format, range(1, 10_000)) if x not in taken)
             if name in taken:
                 raise ValueError(f"a node named {name!r} already exists")
-            self._launch_one(NodeEntry(name, zone, False))
+            self._launch_one(NodeEntry(name, zone, False, site=site or ""))
             self.nodes.append(name)
             self._publish_layout()
         self._apply_faults(self._reachable() if self._is_partitioned else [])
@@ -221,12 +249,12 @@ class Ring(RingLifecycle):
         """Stage, plan and commit membership changes, wait for them, and return the plan.
 
         Changes are those of `dynamo cluster`, such as {"verb": "join", "node": "n4"}. The other
-        verbs are "leave", "remove", "replace" and "reweight". Raises ChangeFailed.
+        verbs are "leave", "remove", "replace", "reweight" and "replicas". Raises ChangeFailed.
         """
-        listed = list(changes)
-        removed = [change["node"] for change in listed if change["verb"] == "remove"]
+        listed = [self._with_site(change) for change in changes]
+        removed = self._targets(listed, "remove")
         contacts = self._contact_nodes(removed)
-        dead = [change["node"] for change in listed if change["verb"] in ("remove", "replace")]
+        dead = removed + self._targets(listed, "replace")
         self._await_failure_detection(
             [name for name in dead if name not in self._reachable()], contacts
         )
@@ -238,6 +266,21 @@ class Ring(RingLifecycle):
             for name in ring_change.departed():
                 self._drop_member(name)
         return plan
+
+    def _with_site(self, change: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Add the site that was given to `add_node` to a join."""
+        if change["verb"] == "join" and change["node"] in self.nodes:
+            site = self._entries[change["node"]].site
+            return {"site": site, **change} if site else change
+        return change
+
+    def _targets(self, changes: list[Mapping[str, Any]], verb: str) -> list[str]:
+        """The nodes that the changes with this verb apply to."""
+        names: list[str] = []
+        for change in changes:
+            if change["verb"] == verb:
+                names += [change["node"]] if "node" in change else self._nodes_of(change["site"])
+        return names
 
     def _await_failure_detection(self, dead: list[str], contacts: list[str]) -> None:
         """Wait until the `contacts` nodes have detected that the `dead` nodes are not up.
@@ -269,6 +312,55 @@ class Ring(RingLifecycle):
         """
         how = {"force": force, "discard": discard}
         self.change([{"verb": "remove", "node": name, **how} for name in names], timeout)
+        for name in names:
+            self._drop_member(name)
+
+    # --- sites and the replication factor
+
+    @property
+    def sites(self) -> dict[str, list[str]]:
+        """The names of the nodes of each site. A node that has no site yet is omitted."""
+        joined = {x["node"]: x["site"] for x in self._member_reports() if x.get("site")}
+        first = self._options.get("first_site", DEFAULT_SITE)
+        sites: dict[str, list[str]] = {}
+        for name in self.nodes:
+            entry = self._entries[name]
+            if site := joined.get(name) or entry.site or (first if entry.founder else ""):
+                sites.setdefault(site, []).append(name)
+        return sites
+
+    def _nodes_of(self, site: str) -> list[str]:
+        sites = self.sites
+        if site not in sites:
+            raise ValueError(f"no site {site!r}; this ring has {', '.join(sites)}")
+        return sites[site]
+
+    def _unjoined(self) -> set[str]:
+        members = self._member_reports()
+        joined = {member["node"] for member in members if member["status"] != "out"}
+        return {member["node"] for member in members} - joined
+
+    def set_replicas(
+        self, count: int, site: str | None = None, timeout: Seconds = CHANGE_S
+    ) -> None:
+        """Change the replication factor of the ring or of a site, and wait for the data to move.
+
+        Nodes from `add_node(site=site)` join in the same change. A count of 0 retires the site.
+        Raises ChangeFailed.
+        """
+        self.change(self._replicas_changes(count, site), timeout)
+
+    def _replicas_changes(self, count: int, site: str | None) -> list[dict[str, Any]]:
+        if site is None:
+            return [{"verb": "replicas", "replicas": count}]
+        unjoined = self._unjoined() if count else set()
+        joins = [{"verb": "join", "node": x} for x in self._nodes_of(site) if x in unjoined]
+        return [*joins, {"verb": "replicas", "site": site, "replicas": count}]
+
+    def remove_site(self, site: str, timeout: Seconds = CHANGE_S) -> None:
+        """Remove a site whose nodes are all down, by force. Its unsent writes are lost."""
+        names = self._nodes_of(site)
+        self.change([{"verb": "remove", "site": site, "force": True}], timeout)
         for name in names:
             self._drop_member(name)
 
