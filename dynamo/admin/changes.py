@@ -25,6 +25,9 @@ from dynamo.net.addresses import Address
 CHANGE_S = 10.0
 # The timeout and polling interval for discovering a newly started node.
 DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
+# How long the nodes of a new ring may take to learn that all members support sites.
+SITE_SUPPORT_S = 2.0
+REPLICAS_MAX = 255
 
 
 class ContactNode(NamedTuple):
@@ -148,6 +151,30 @@ def check_member(members: Collection[str], name: str) -> None:
         raise Refused(f"there is no member {name!r}; members: {join_words(members)}")
 
 
+def check_site(sites: Collection[str], name: str) -> None:
+    """Raise Refused unless `name` is one of the ring's sites."""
+    if name not in sites:
+        listed = f"sites: {join_words(sites)}" if sites else "sites need 0.5.0 on every member"
+        raise Refused(f"there is no site {name!r}; {listed}")
+
+
+def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
+    """Return the ring's sites. Raises Refused if a member does not support them."""
+
+    def fetch() -> list[str]:
+        rings = connection.transport.ring({contact.name: contact.address}, connection.query_timeout)
+        if not rings:
+            raise connection.unreachable([str(contact.address)])
+        return [site.name for site in rings[contact.name].sites]
+
+    if names := wait_until(fetch, SITE_SUPPORT_S, DISCOVERY_POLL_S):
+        return names
+    raise Refused(
+        "sites and changes of the replication factor need 0.5.0 or later on every member",
+        then=suggest.command("version"),
+    )
+
+
 def check_known(contact: ContactNode, name: str) -> None:
     """Raise Refused unless the contact knows of a node `name`, whether or not it is a member."""
     if name not in contact.members:
@@ -165,12 +192,22 @@ def membership_change(verb: str, node: str, **options: str | int | None) -> repo
     return cast(reports.StagedChange, {"verb": verb, "node": node, **given})
 
 
+def replicas_change(count: int, site: str | None) -> reports.StagedChange:
+    """Build a change of a site's replication factor. None stands for the ring's only site."""
+    return membership_change("replicas", "", site=site) | {"replicas": count}
+
+
 def describe_change(change: reports.StagedChange) -> str:
     """Describe a staged change, such as "join n4" or "replace n2 by n6"."""
     verb, node = change["verb"], change["node"]
     weight = change.get("weight") or 1
-    text = f"{verb} {node}"
-    if verb == "replace":
+    site = change.get("site")
+    text = f"{verb} {node or f'site {site}'}"
+    if verb == "join" and site:
+        text += f" in site {site}"
+    if verb == "replicas":
+        text = f"replicas {site}={change['replicas']}" if site else f"replicas {change['replicas']}"
+    elif verb == "replace":
         text += f" by {change.get('by', '?')}"
     elif verb == "reweight":
         text += f" to {weight}"
@@ -187,18 +224,20 @@ def stage_change(
     connection: AdminConnection, contact: ContactNode, change: Mapping[str, Any]
 ) -> list[reports.StagedChange]:
     """Stage one change, and return all staged changes."""
+    if change.get("site") or change.get("verb") == "replicas":
+        site_names(connection, contact)  # an older node would ignore the site of a join
     return send_change(connection, contact, reports.STAGE, change)["staged"]
 
 
 def staged_for(contact: ContactNode, node: str) -> list[reports.StagedChange]:
-    """Return the changes staged for `node`, or all of them if it is ""."""
-    return [change for change in contact.staged if node in ("", change["node"])]
+    """Return the changes staged for a node or site, or all of them if `node` is ""."""
+    return [change for change in contact.staged if node in ("", change["node"], change.get("site"))]
 
 
 def clear_staged(
     connection: AdminConnection, contact: ContactNode, node: str = ""
 ) -> list[reports.StagedChange]:
-    """Discard the change staged for `node`, or all changes, and return those that remain."""
+    """Discard what is staged for a node or site, or everything, and return those that remain."""
     reply = send_change(connection, contact, reports.CLEAR, {"node": node} if node else {})
     return reply.get("staged", [])
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Client
     from dynamo.client.options import Options
     from dynamo.client.protocol.ring_identity import RingId
-    from dynamo.core.base.messages import RingIs
+    from dynamo.core.base.messages import RingIs, Site
 
 # The default timeout for node queries.
 QUERY_TIMEOUT_S = 2.0
@@ -31,7 +31,11 @@ FIRST_ROUND_S = 0.4
 
 
 class Topology(NamedTuple):
-    """One node's view of the ring. `owners[partition]` is a partition's preference list."""
+    """One node's view of the ring. `owners[partition]` is a partition's preference list.
+
+    `sites` are oldest first, and empty if a member does not support them. With several, `n` is that
+    of the oldest, and quorums must be counted in `of_site`.
+    """
 
     cluster: str
     version: int
@@ -41,6 +45,24 @@ class Topology(NamedTuple):
     w: int
     nodes: dict[str, Address]
     owners: list[tuple[str, ...]]
+    sites: tuple[Site, ...] = ()
+
+    @property
+    def is_multi_site(self) -> bool:
+        return len(self.sites) > 1
+
+    def site_of(self, name: str) -> str:
+        """Return a member's site, or "" if it is unknown."""
+        return next((site.name for site in self.sites if name in site.nodes), "")
+
+    def of_site(self, site: Site) -> Topology:
+        """Return one site's nodes and replicas as a ring. A partition may have no replica there."""
+        if not self.is_multi_site:
+            return self
+        nodes = {name: address for name, address in self.nodes.items() if name in site.nodes}
+        owners = [tuple(name for name in names if name in nodes) for names in self.owners]
+        n = min(site.n, len(nodes)) or max(map(len, owners))
+        return self._replace(n=n, nodes=nodes, owners=owners, sites=(site,))
 
 
 class AdminConnection:
@@ -134,9 +156,8 @@ class AdminConnection:
         nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
         shares = unpack_owners(ring.owners, list(nodes))
         nodes = {name: nodes[name] for name in sorted(nodes, key=natural_order)}
-        return Topology(
-            ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w, nodes, shares
-        )
+        settings = ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w
+        return Topology(*settings, nodes, shares, tuple(ring.sites))
 
     def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
         """Ask all these nodes, because the first to respond has not received the ring yet."""

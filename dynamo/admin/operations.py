@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from dynamo.admin import changes, suggest
@@ -26,6 +26,7 @@ from dynamo.admin.tasks import (
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Seconds, seconds_ms
 from dynamo.core.base import reports
+from dynamo.core.base.config import check_site_name
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,9 @@ class ChangePlan:
     `changes` describes them, as in "join n4". `partitions` will change owners, and copying an
     estimated `size` bytes will take at least `duration` seconds. `warnings` lists the risks and the
     violated placement rules. `data_loss` describes what a forced removal may lose, and is "" for
-    any other plan.
+    any other plan. `replicas` maps each site to its replication factor before and after, and
+    `lowered` says which failures lose data wherever it falls. Of `size`, `size_between_sites` bytes
+    are sent from one site to another.
     """
 
     id: str
@@ -45,6 +48,9 @@ class ChangePlan:
     duration: float
     warnings: tuple[str, ...]
     data_loss: str
+    replicas: Mapping[str, tuple[int, int]] = field(default_factory=dict, hash=False)
+    lowered: tuple[str, ...] = ()
+    size_between_sites: int = 0
 
 
 @dataclass(frozen=True)
@@ -91,15 +97,19 @@ class RingOperations:
 
     # --- staging ----------------------------------------------------------------------------------
 
-    def join(self, name: str, *, weight: int | None = None) -> None:
+    def join(self, name: str, *, weight: int | None = None, site: str | None = None) -> None:
         """Stage adding a running node. `weight` is its relative share of the data, by default 1.
 
-        Waits up to 5 s for the ring to discover a node that has just started.
+        `site` is an existing or new site, and is required if the ring has several. Waits up to 5 s
+        for the ring to discover a node that has just started.
         """
         _check_names(name)
         if weight is not None:
             _check_weight(weight)
-        self._stage(changes.membership_change("join", name, weight=weight), new_node=name)
+        if site is not None:
+            _check_site(site)
+        change = changes.membership_change("join", name, weight=weight, site=site)
+        self._stage(change, new_node=name)
 
     def leave(self, name: str) -> None:
         """Stage decommissioning a running node, which hands off its data and leaves the ring."""
@@ -132,6 +142,29 @@ class RingOperations:
         _check_weight(weight)
         self._stage(changes.membership_change("reweight", name, weight=weight))
 
+    def replicas(self, count: int, *, site: str | None = None) -> None:
+        """Stage a new replication factor. `site` is required if the ring has several sites.
+
+        A count of 0 retires the site. Its nodes remain members until they leave.
+        """
+        if site is not None:
+            _check_site(site)
+        least, most = int(site is None), changes.REPLICAS_MAX
+        if type(count) is not int or not least <= count <= most:
+            raise ConfigurationError(
+                f"count must be a whole number from {least} to {most}, not {count!r}"
+            )
+        self._stage(changes.replicas_change(count, site))
+
+    def remove_site(self, site: str, *, force: bool = False) -> None:
+        """Stage removing all nodes of a site that is permanently down.
+
+        This requires `force`, because writes that have not reached another site are lost.
+        """
+        _check_site(site)
+        _check_flags(force=force)
+        self._stage(changes.membership_change("remove", "", site=site, force=force))
+
     def _stage(self, change: reports.StagedChange, new_node: str = "") -> None:
         connection = self._connection
         with connection.suggestions():
@@ -142,7 +175,7 @@ class RingOperations:
             changes.stage_change(connection, contact, change)
 
     def clear(self, name: str | None = None) -> None:
-        """Discard all staged changes, or only the one for the node `name`, if there is one."""
+        """Discard all staged changes, or only any for the node or site `name`."""
         if name is not None:
             _check_names(name)
         with self._connection.suggestions():
@@ -168,6 +201,9 @@ class RingOperations:
                 duration=plan["seconds"],
                 warnings=(*risks, *plan["violations"]),
                 data_loss=plan.get("loss", ""),
+                replicas={x["site"]: (x["n_now"], x["n_after"]) for x in plan.get("sites", ())},
+                lowered=tuple(plan.get("lowered", ())),
+                size_between_sites=plan.get("bytes_between_sites", 0),
             )
 
     def commit(
@@ -181,8 +217,9 @@ class RingOperations:
         """Start a plan's task and return it. With `wait`, wait that long for the task to finish.
 
         Raises Refused if the ring or the staged changes have changed since the plan was made, or if
-        it has a forced removal and `allow_data_loss` is false. Raises Unfinished if the wait times
-        out, in which case the task continues, and TaskEnded if it is aborted or superseded.
+        it has a forced removal or lowers a replication factor and `allow_data_loss` is false.
+        Raises Unfinished if the wait times out, in which case the task continues, and TaskEnded if
+        it is aborted or superseded.
         """
         if not isinstance(plan, ChangePlan):
             raise ConfigurationError(f"plan must be the result of plan(), not {plan!r}")
@@ -197,6 +234,12 @@ class RingOperations:
                     "the plan abandons replicas, which may lose acknowledged writes: nothing was "
                     "committed",
                     hint="Review plan.data_loss, and pass allow_data_loss=True",
+                )
+            if current.get("lowered") and not allow_data_loss:
+                raise Refused(
+                    "the plan lowers a replication factor, so fewer failures will lose data: "
+                    "nothing was committed",
+                    hint="Review plan.lowered, and pass allow_data_loss=True",
                 )
             task_id = changes.commit_plan(connection, contact, current)["task"]
             if timeout is None:
@@ -317,6 +360,13 @@ def _check_names(*names: object) -> None:
     for name in names:
         if not isinstance(name, str) or not name or not name.isprintable():
             raise ConfigurationError(f"expected a node name, such as 'n1', not {name!r}")
+
+
+def _check_site(site: object) -> None:
+    try:
+        check_site_name(site)
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
 
 
 def _check_weight(weight: object) -> None:

@@ -6,6 +6,7 @@ import math
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import chain
 
 from dynamo.admin import suggest
@@ -117,9 +118,26 @@ def await_task(
         on_report(task)
         return None if task["state"] == RUNNING else task
 
-    if task := wait_until(poll, timeout, POLL_S):
-        return task
-    raise _still_running(task_id)
+    task = wait_until(poll, timeout, POLL_S)
+    if task is None:
+        raise _still_running(task_id)
+    if task["state"] == "done":
+        with suppress(ConnectionError):
+            _await_other_sites(connection, task_id)
+    return task
+
+
+def _await_other_sites(connection: AdminConnection, task_id: str) -> None:
+    """Wait until all nodes know that a task is done, so that a new site accepts clients."""
+    ring = connection.ring()
+
+    def is_known_everywhere() -> bool:
+        replies = connection.query(reports.TASKS, ring.nodes).values()
+        states = [{x["task"]: x["state"] for x in reply.get("tasks", ())} for reply in replies]
+        return all(known.get(task_id, RUNNING) != RUNNING for known in states)
+
+    if ring.is_multi_site:
+        wait_until(is_known_everywhere, BUSY_S, POLL_S)
 
 
 def _still_running(task_id: str) -> Unfinished:

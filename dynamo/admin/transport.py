@@ -171,8 +171,8 @@ class AdminTransport:
         ), ""
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
-        """Return the RING_IS of the first node that responds, if any does."""
-        messages = dict.fromkeys(nodes, m.Ring(REQ, _ms(timeout), 0))
+        """Return the RING_IS, with all sites, of the first node that responds, if any does."""
+        messages = dict.fromkeys(nodes, m.Ring(REQ, _ms(timeout), 0, site=m.ALL_SITES))
         responses = self._exchange(nodes, messages, timeout, enough=1)
         if self.pin is not None and not self.pin.tag:
             self.pin.tag = next((response.tag for response in responses.values()), b"")

@@ -86,7 +86,7 @@ SECTIONS = {
         "repair": "Run anti-entropy repair now, or show its progress",
     },
     "Changing the ring": {
-        "cluster": "Add, remove and replace nodes: stage, plan, commit",
+        "cluster": "Change nodes, sites and replicas: stage, plan, commit",
         "tasks": "Show committed changes; follow, abort or resume one",
         "transfers": "Show partition transfers between nodes",
     },

@@ -9,25 +9,31 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import (
+    REPLICAS_MAX,
     ContactNode,
     abandoned_nodes,
     await_discovery,
     check_known,
+    check_site,
     choose_contact,
     clear_staged,
     commit_plan,
     describe_change,
     fetch_plan,
     membership_change,
+    replicas_change,
+    site_names,
     stage_change,
     staged_for,
 )
 from dynamo.admin.errors import Refused
+from dynamo.cli.common import show
 from dynamo.cli.common.changing import DRY_RUN, YES, confirm, print_staged
 from dynamo.cli.common.shared import HelpFirst, Shell, command, group
 from dynamo.cli.nodes.config import init as init_of_config
 from dynamo.client.formatting import escaped, join_words, plural
 from dynamo.core.base import reports
+from dynamo.core.base.config import check_site_name
 
 WEIGHT = click.IntRange(1, 1 << 20)
 NODE = click.argument("node", metavar="NODE")
@@ -43,16 +49,24 @@ DISCARD = click.option(
 PLAN_DIGITS_MIN = 4
 
 
+def _site_name(_context: object, _parameter: object, name: str | None) -> str | None:
+    try:
+        return None if name is None else check_site_name(name)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
 @group(
     examples="""
     dynamo cluster join n4             stage adding n4
     dynamo cluster leave n2            stage decommissioning n2
+    dynamo cluster replicas 5          stage a replication factor of 5
     dynamo cluster plan                review the transfers and risks
     dynamo cluster commit              apply the plan
     """
 )
 def cluster() -> None:
-    """Add, remove and replace nodes: stage changes, review the plan, then commit it."""
+    """Change nodes, sites and the replication factor: stage, review the plan, then commit it."""
 
 
 # --- stage ----------------------------------------------------------------------------------------
@@ -63,21 +77,28 @@ def cluster() -> None:
     examples="""
     dynamo cluster join n4
     dynamo cluster join n4 --weight 2    a machine twice as large
+    dynamo cluster join n4 --site us     in another data centre
     """,
 )
 @NODE
 @click.option(
     "--weight", type=WEIGHT, help="The node's share of data, relative to other nodes. Default: 1."
 )
+@click.option(
+    "--site",
+    metavar="NAME",
+    callback=_site_name,
+    help="The node's site, which may be new. Required if the ring has several sites.",
+)
 @DRY_RUN
-def join(shell: Shell, node: str, weight: int | None, dry_run: bool) -> None:
+def join(shell: Shell, node: str, weight: int | None, site: str | None, dry_run: bool) -> None:
     """Stage adding NODE to the ring.
 
     First start the node with a file from `dynamo config init --join`, or with `dynamo node start
     --join`. If it has only just started, the command waits for the ring to discover it.
     """
     contact = _contact_for_join(shell, node, dry_run)
-    _stage(shell, contact, membership_change("join", node, weight=weight), dry_run)
+    _stage(shell, contact, membership_change("join", node, weight=weight, site=site), dry_run)
 
 
 @command(
@@ -98,26 +119,40 @@ def leave(shell: Shell, node: str, dry_run: bool) -> None:
 
 
 @command(
-    short_help="Stage removing a node that is permanently down",
+    short_help="Stage removing a node or site that is permanently down",
     examples="""
     dynamo cluster remove n4             rebuild its replicas from the other nodes
     dynamo cluster remove n4 --force     even if acknowledged writes may be lost
+    dynamo cluster remove --site us --force    all nodes of a destroyed site
     """,
 )
-@NODE
+@click.argument("node", metavar="[NODE]", default="")
+@click.option(
+    "--site",
+    metavar="NAME",
+    callback=_site_name,
+    help="Remove every node of this site instead. Requires --force.",
+)
 @FORCE
 @DISCARD
 @DRY_RUN
 @YES
-def remove(shell: Shell, node: str, force: bool, discard: bool, dry_run: bool, yes: bool) -> None:
-    """Stage removing NODE, which is permanently down.
+def remove(
+    shell: Shell, node: str, site: str | None, force: bool, discard: bool, dry_run: bool, yes: bool
+) -> None:
+    """Stage removing NODE, or a whole site, which is permanently down.
 
     Its replicas are rebuilt from the remaining ones. Only a node with an empty data directory can
     reuse its name. For a node that is up, use `leave`.
     """
+    if bool(node) == bool(site):
+        raise click.UsageError("specify either NODE or --site")
     contact = choose_contact(shell.connection)
-    _preview(shell, contact, node, force, discard, yes or dry_run)
-    change = membership_change("remove", node, force=force, discard=discard)
+    if site:
+        _preview_site(shell, contact, site, force, yes or dry_run)
+    else:
+        _preview(shell, contact, node, force, discard, yes or dry_run)
+    change = membership_change("remove", node, site=site, force=force, discard=discard)
     _stage(shell, contact, change, dry_run)
 
 
@@ -177,6 +212,52 @@ def reweight(shell: Shell, node: str, weight: int, dry_run: bool) -> None:
     _stage(shell, choose_contact(shell.connection), change, dry_run)
 
 
+@command(
+    short_help="Stage changing the replication factor",
+    examples="""
+    dynamo cluster replicas 5            five replicas of each key
+    dynamo cluster replicas us=3         three replicas in the site us
+    dynamo cluster replicas us=3 eu=0    and retire the site eu
+    """,
+)
+@click.argument("counts", metavar="N|SITE=N...", nargs=-1, required=True)
+@DRY_RUN
+def replicas(shell: Shell, counts: tuple[str, ...], dry_run: bool) -> None:
+    """Stage a new replication factor N for the ring, or for each given SITE.
+
+    A ring with several sites requires SITE. A count of 0 retires the site: its nodes hand off their
+    data, and remain members until they `leave`.
+    """
+    by_site = dict(map(_parse_count, counts))
+    if len(by_site) < len(counts) or (None in by_site and len(counts) > 1):
+        raise click.UsageError("give either one N, or SITE=N once for each site")
+    # Largest first, so that a site has replicas at every step.
+    ordered = sorted(by_site.items(), key=lambda item: -item[1])
+    changes = [replicas_change(count, site) for site, count in ordered]
+    contact = choose_contact(shell.connection)
+    known = [*site_names(shell.connection, contact), *(x.get("site") for x in contact.staged)]
+    for site in filter(None, by_site):
+        check_site(dict.fromkeys(filter(None, known)), site)
+    if dry_run:
+        described = join_words(map(describe_change, changes))
+        shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
+        return
+    for change in changes[:-1]:
+        stage_change(shell.connection, contact, change)
+    _stage(shell, contact, changes[-1], dry_run)
+
+
+def _parse_count(text: str) -> tuple[str | None, int]:
+    """Parse N or SITE=N."""
+    site, equals, count = text.rpartition("=")
+    least = 0 if equals else 1
+    if count not in map(str, range(least, REPLICAS_MAX + 1)):
+        raise click.UsageError(
+            f"expected N or SITE=N, where N is from {least} to {REPLICAS_MAX}, not {text!r:.50}"
+        )
+    return _site_name(None, None, site if equals else None), int(count)
+
+
 def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
     if dry_run or not node:
         return choose_contact(shell.connection)
@@ -197,10 +278,23 @@ def _preview(
     confirm(shell, node, yes, f"{node} will be removed permanently when this is committed")
 
 
+def _preview_site(shell: Shell, contact: ContactNode, site: str, force: bool, yes: bool) -> None:
+    """Show what removing a site may lose, and ask the user to confirm its name."""
+    from dynamo.cli.change.removing import preview_site
+
+    check_site(site_names(shell.connection, contact), site)
+    states = [member["state"] for member in contact.members.values() if member.get("site") == site]
+    if not force or "up" in states:
+        return  # the ring rejects this change and suggests an alternative
+    preview_site(shell, site)
+    confirm(shell, site, yes, f"The site {site} will be removed permanently when this is committed")
+
+
 def _stage(shell: Shell, contact: ContactNode, change: reports.StagedChange, dry_run: bool) -> None:
     """Stage one change and list all staged changes. A dry run only describes the change."""
     if dry_run:
-        check_known(contact, change["node"])
+        if change["node"]:
+            check_known(contact, change["node"])
         shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
     staged = stage_change(shell.connection, contact, change)
@@ -267,7 +361,7 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
 
     PLAN is the id printed by `plan`, or a prefix of it. If the ring has changed since that plan,
     nothing is applied. A plan that may lose data is shown first and must be confirmed by typing the
-    node names.
+    node names. One that lowers a replication factor is also shown and must be confirmed.
     """
     from dynamo.cli.change import planview
 
@@ -275,9 +369,12 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
         raise click.UsageError(f"{plan!r} is too short: give at least {PLAN_DIGITS_MIN} digits")
     contact = choose_contact(shell.connection)
     report = fetch_plan(shell.connection, contact, plan)
-    if not shell.json and (dry_run or not yes) and (dry_run or not plan or report.get("loss")):
+    is_risky = report.get("loss") or report.get("lowered")
+    if not shell.json and (dry_run or (not yes and (not plan or is_risky))):
         planview.draw(shell, report)
         shell.print()
+    elif not shell.json and report.get("lowered"):
+        shell.notify(show.notes(planview.lowered_notes(report)))
     if dry_run:
         summary = {"would_commit": report["plan"], "arcs": report["arcs"], "moves": report["moves"]}
         shell.print_result(summary, "Nothing was changed: this was a dry run.", "")
@@ -287,9 +384,11 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
 
 
 def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) -> None:
-    """Confirm a lossy plan by node names, and a plan given without an id by "yes"."""
+    """Confirm a lossy plan by node names, and one that lowers N or has no id by "yes"."""
     if abandoned := abandoned_nodes(report):
         confirm(shell, " ".join(abandoned), yes, "This may lose acknowledged writes")
+    elif report.get("lowered"):
+        confirm(shell, "yes", yes, "This lowers a replication factor")
     elif not given_id:
         confirm(shell, "yes", yes, "The plan above will be applied")
 
@@ -318,9 +417,10 @@ def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> 
     examples="""
     dynamo cluster clear
     dynamo cluster clear n4              only the change staged for n4
+    dynamo cluster clear us              only the changes staged for the site us
     """,
 )
-@click.argument("node", metavar="[NODE]", default="")
+@click.argument("node", metavar="[NODE|SITE]", default="")
 @DRY_RUN
 def clear(shell: Shell, node: str, dry_run: bool) -> None:
     """Discard the staged changes. To stop a committed change, use `dynamo tasks --abort`."""
@@ -355,5 +455,5 @@ init = HelpFirst(
     """,
 )
 
-for verb in (init, join, leave, remove, replace, reweight, plan, commit, clear):
+for verb in (init, join, leave, remove, replace, reweight, replicas, plan, commit, clear):
     cluster.add_command(verb)

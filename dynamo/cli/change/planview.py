@@ -25,10 +25,22 @@ def draw(shell: Shell, plan: reports.Plan) -> None:
     """Print a plan."""
     print_staged(shell, plan["staged"])
     shell.print()
+    sites = plan.get("sites", [])
+    if len(sites) > 1 or any(site["n_now"] != site["n_after"] for site in sites):
+        rows = [(x["site"], x["nodes"], f"{x['n_now']} → {x['n_after']}") for x in sites]
+        shell.print(show.table(["SITE", ">NODES", ">N now → after"], rows))
+        shell.print()
     shell.print(_node_table(plan))
     shell.print()
     shell.print(show.text(_moves(plan)))
+    if crossing := plan.get("bytes_between_sites"):
+        shell.print(f"About {size_text(crossing)} will be sent between sites.")
     shell.print(show.notes(_notes(plan)))
+
+
+def lowered_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
+    """Return the styled label and text for each site whose replication factor falls."""
+    return [(("lowered", "bold yellow"), text) for text in plan.get("lowered", ())]
 
 
 def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
@@ -36,6 +48,7 @@ def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     notes = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
     notes += [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
     notes += [(("broken", "bold red"), text) for text in plan["violations"]]
+    notes += lowered_notes(plan)
     yield from notes
     if plan.get("loss"):
         yield ("LOSS", "bold red"), str(plan["loss"])
@@ -48,9 +61,11 @@ def _node_table(plan: reports.Plan) -> Any:
     zones = any(node["zone"] for node in nodes)
     weights = any(node["weight"] != 1 for node in nodes)
     labels = _labels_by_node(plan["staged"])
+    sites = len(plan.get("sites", ())) > 1
     rows = []
-    for node in sorted(nodes, key=lambda node: natural_order(node["node"])):
+    for node in sorted(nodes, key=lambda node: (node.get("site", ""), natural_order(node["node"]))):
         cells: list[Any] = [node["node"]]
+        cells += [node.get("site") or "–"] if sites else []
         cells += [node["zone"] or "–"] if zones else []
         cells += [str(node["weight"])] if weights else []
         shown = node["state"].upper() if node["state"] == "down" else node["state"]
@@ -62,13 +77,16 @@ def _node_table(plan: reports.Plan) -> Any:
             _change(node["replicas_now"], node["replicas_after"], plan["partitions"]),
         ]
         rows.append(cells)
-    columns = ["NODE", *(["ZONE"] if zones else []), *([">WEIGHT"] if weights else []), "STATE"]
+    optional = {"SITE": sites, "ZONE": zones, ">WEIGHT": weights}
+    columns = ["NODE", *(name for name, is_shown in optional.items() if is_shown), "STATE"]
     return show.table([*columns, ">PRIMARY now → after", ">REPLICA now → after"], rows)
 
 
 def _labels_by_node(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
     labels = {}
     for change in staged:
+        if change["verb"] == "replicas":
+            continue
         labels[change["node"]] = VERB_LABELS.get(change["verb"], change["verb"])
         if change["verb"] == "replace" and change.get("by"):
             labels[change["by"]] = "joins"

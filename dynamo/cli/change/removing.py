@@ -39,6 +39,14 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     shell.print()
 
 
+def preview_site(shell: Shell, site: str) -> None:
+    """Print which writes removing a site would lose; silent with --json."""
+    if shell.json:
+        return
+    shell.print(f"Writes that {site} has not sent to another site are lost.")
+    shell.print()
+
+
 def _remaining_replicas(survey: Survey, node: str) -> str:
     """Describe how many live replicas of the node's partitions remain."""
     up = [name for name in survey.states() if name not in survey.unavailable and name != node]
