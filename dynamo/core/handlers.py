@@ -7,6 +7,8 @@ from typing import Any, Protocol
 
 from dynamo.core.admin.changes import ChangeHandler
 from dynamo.core.admin.inspection import Inspection
+from dynamo.core.admin.ring_listing import RingListing
+from dynamo.core.admin.site_lag import SiteLag
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.base import messages as m
@@ -73,6 +75,7 @@ ROW_MESSAGES = {
     m.AskDeleted,
     m.RelayScan,
     m.ListRange,
+    m.AskLag,
 }
 
 # For a message kind: its handler, whether it has a timeout, and whether it wakes the background
@@ -102,9 +105,11 @@ class Components(Protocol):
     reads: Reads
     relay: Relay
     returning: ReturnCheck
+    ring_listing: RingListing
     row_handover: RowHandover
     scanning: Scanning
     serving: Serving
+    site_lag: SiteLag
     tombstone_gc: TombstoneGC
     watching: Watching
     writes: Writes
@@ -126,7 +131,7 @@ def client_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
         {
             m.Put: node.dispatch.on_request,
             m.Get: node.dispatch.on_request,
-            m.Ring: node.inspection.on_ring,
+            m.Ring: node.ring_listing.on_ring,
             m.Status: node.inspection.on_status,
             m.Scan: node.scanning.on_scan,
             m.Range: node.ranges.on_range,
@@ -183,6 +188,8 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.Gossip: node.gossip.on_gossip,
             m.Buckets: node.gossip.on_buckets,
             m.Items: node.gossip.on_items,
+            m.AskLag: node.site_lag.on_ask,
+            m.LagIs: node.site_lag.on_lag,
             m.Claim: node.duplicates.on_claim,
             m.AskFounder: node.bootstrap.on_ask,
             m.FounderIs: node.bootstrap.on_founder,

@@ -35,6 +35,12 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "upgrade it",
         "node",
     ),
+    "too old for sites": (
+        WARNING,
+        "ignoring a node that runs a version before 0.5.0, because this ring uses sites or has "
+        "changed its replication factor: upgrade it",
+        "node",
+    ),
     "another ring: settings differ": (
         WARNING,
         "ignoring a node with different settings: n, r, w and partitions must be the same on all "

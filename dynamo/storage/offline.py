@@ -75,7 +75,8 @@ def reassign(
     try:
         batch = WriteBatch(raw_mode=True)
         grouped = database.get(_PREFIX[spaces.META] + groups.IN_USE) is not None
-        batch[_IDENTITY] = identity_row(cluster, node, grouped)
+        has_sites = database.get(_PREFIX[spaces.RING] + spaces.SITES_IN_USE) is not None
+        batch[_IDENTITY] = identity_row(cluster, node, grouped, has_sites)
         batch[_RUN] = json.dumps({"clean": False, "unclean": True}).encode()
         for space, changes in rows.items():
             for key, value in changes.items():

@@ -799,7 +799,7 @@ def read_beside_a_dying_owner() -> ManualRing:
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(4)
-    answering = hand.nodes[a].table.others(hand.partition(), a)[0]
+    answering = hand.nodes[a].table.local(hand.partition()).others[0]
     hand.lose = lambda src, dst, message: (
         (src == answering and isinstance(message, m.ReplicateOk))
         or isinstance(message, (m.Roots, m.Keys))

@@ -13,7 +13,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster import planner
-from dynamo.core.cluster.ring import Member, Ownership, OwnershipTable
+from dynamo.core.cluster.ring import Member, Ownership, pack_owners
 from dynamo.net.addresses import Address
 
 STARTED_MS = 1_700_000_000_000
@@ -69,7 +69,9 @@ class FakeRing:
         inside = [n for n, x in self.nodes.items() if x.status in ("in", "leaving") or n in owners]
         members = [Member(n, "127.0.0.1", self.nodes[n].port, 1) for n in inside]
         ownerships = [Ownership(1, 0, 0, owners, ()) for owners in self.current]
-        names, packed = OwnershipTable(members, 3, self.partitions, ownerships).packed_owners()
+        names, packed = pack_owners(
+            sorted(member.name for member in members), [x.readers for x in ownerships]
+        )
         listed = [[n, "127.0.0.1", self.nodes[n].port] for n in names]
         reply = m.RingIs(1, "shop", 37, 3, self.partitions, 0, 0, listed, packed, [])
         return {next(iter(nodes)): reply}

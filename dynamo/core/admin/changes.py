@@ -4,8 +4,8 @@
 - plan: report the resulting ownership, cost and risks, without changing anything.
 - commit: write the plan's desired statuses, goals (target ownership) and task in one
   local step. Refused if the plan is out of date.
-- abort: restore the previous statuses and replan from current ownership. Partitions that have moved
-  go back; the others stay.
+- abort: restore the previous statuses and replication factors, and replan from current ownership.
+  Partitions that have moved go back; the others stay.
 - resume: commit an aborted task's changes again.
 - drain: reject client requests until the drain is ended or the node restarts.
 - key: create, rotate or revoke an access key (see `access`).
@@ -14,12 +14,13 @@
 Any serving node accepts these requests, on either side of a network partition, without waiting for
 other nodes. Cluster state items merge (G1), and `moves` transfers the partitions.
 
-Two background jobs also run here:
+Three background jobs also run here:
 
 - After concurrent commits, the live member with the lowest name replans once the decisions have
   been stable for ROUNDS gossip rounds. Safety does not depend on which node does this, or how
   often.
 - A leaving node marks itself LEFT once it has no partitions, rows or hints.
+- A new site is opened to clients once it has its replicas (see `replication_factor`).
 
 The workflow follows `riak-admin cluster plan` and `commit`.
 """
@@ -49,6 +50,7 @@ from dynamo.core.cluster.goals import (
     Decision,
     concurrent_tasks,
     decide,
+    members_with,
     next_number,
     reconcile,
     restore,
@@ -71,17 +73,20 @@ from dynamo.core.cluster.items import (
     Task,
 )
 from dynamo.core.cluster.membership_ops import (
+    SITE_PREFIX,
     MembershipOp,
     Refusal,
     check_conflicts,
     check_op,
+    check_sites_supported,
     op_of,
-    requested_op,
+    requested_ops,
     reuse_name,
     staged_ops,
     statuses_after,
 )
 from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.replication_factor import FillWatcher, check_decision
 from dynamo.core.cluster.ring import partition_range
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -112,6 +117,7 @@ class ChangeHandler:
         self._detector = context.component(FailureDetector)
         self._cluster = context.component(ClusterState)
         self._hints = context.component(Hints)
+        self._fill_watcher = FillWatcher(self._cluster)
         self._due_ms = 0
         self._seen = -1  # the cluster state's hash at the last check
         self._decided = b""  # digest of all ring decisions
@@ -164,11 +170,15 @@ class ChangeHandler:
 
     def _stage(self, body: Body) -> reports.Staged:
         cluster = self._cluster
-        op = requested_op(body, cluster, self.state)
-        reuse_name(op.node if op.kind == "join" else op.by, cluster)
-        check_op(op, cluster, self.state)
-        check_conflicts(op, cluster)
-        self._put_staged(op.node, op.kind, op.parts)
+        ops = requested_ops(body, cluster, self.state)
+        for op in ops:
+            reuse_name(op.node if op.kind == "join" else op.by, cluster)
+            check_op(op, cluster, self.state)
+            check_conflicts(op, cluster)
+            if op.site:
+                check_sites_supported(cluster, op.effects())
+        for op in ops:
+            self._put_staged(op.node, op.kind, op.parts)
         return self._all_staged()
 
     def _clear(self, body: Body) -> reports.Staged:
@@ -176,10 +186,18 @@ class ChangeHandler:
         if type(name) is not str:
             raise Refusal("the node name must be a string")
         waiting = [node for node, item in sorted(self._cluster.staged.items()) if item.kind]
-        if name and name not in waiting:
-            raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
-        self._unstage([name] if name else waiting)
+        if name in waiting:
+            waiting = [name]
+        elif name:
+            waiting = [op.node for op in staged_ops(self._cluster)[0] if self._site_of(op) == name]
+            if not waiting:
+                raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
+        self._unstage(waiting)
         return self._all_staged()
+
+    def _site_of(self, op: MembershipOp) -> str:
+        sites = self._cluster.sites
+        return op.site or (sites.first if op.kind == "join" else sites.of(op.node))
 
     def _all_staged(self) -> reports.Staged:
         return {"staged": [op.report() for op in staged_ops(self._cluster)[0]]}
@@ -201,6 +219,7 @@ class ChangeHandler:
         decision = decide(self._cluster, self._config, ops)
         if not ops and not decision.goals:
             raise self._nothing_staged(stale)
+        check_decision(self._cluster, self._config, ops, decision)
         return ops, stale, decision
 
     def _nothing_staged(self, stale: list[str]) -> Refusal:
@@ -266,15 +285,18 @@ class ChangeHandler:
             name: cluster.desired_statuses.get(name, out)
             for name in sorted(decision.desired_statuses)
         }
+        before = [(name, desired.status, desired.weight) for name, desired in held.items()]
+        before += [(SITE_PREFIX + site, OUT, cluster.factor(site).n) for site in decision.factors]
         for name, desired in sorted(decision.desired_statuses.items()):
             cluster.change(f"w/{name}", desired)
+        for site, factor in decision.factors.items():
+            cluster.change(f"f/{site}", factor)
         for partition, owners in decision.goals.items():
             cluster.change(f"g/{partition}", Goal(number, tie_of(owners, ()), owners))
         entries = [*entries, *supersede_entries(over)]
-        entries.append(signature(decision.members, self._config.n))
-        before = tuple((name, desired.status, desired.weight) for name, desired in held.items())
+        entries.append(signature(cluster, self._config.n))
         started_ms = min(max(0, self._turn.wall_ms), COUNTER_MAX)
-        cluster.change(f"t/{number}", Task(RUNNING, started_ms, tuple(entries), before))
+        cluster.change(f"t/{number}", Task(RUNNING, started_ms, tuple(entries), tuple(before)))
         cluster.events.append(("ring change", task_id(number), len(decision.partition_ids)))
         self._cluster.turn.sync = True
         return number
@@ -307,10 +329,11 @@ class ChangeHandler:
                 advice,
             )
         undone, kept = self._previous_statuses(task)
-        if not undone:
+        counts = self._previous_counts(task, undone, kept)
+        if not undone and not counts:
             why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
             raise Refusal(f"{name} cannot be rolled back{why}")
-        decision = restore(self._cluster, self._config, undone)
+        decision = restore(self._cluster, self._config, undone, counts)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._record_decision(decision, [(ABORT, name)])
         return self._commit_report(undo, decision) | {
@@ -341,6 +364,25 @@ class ChangeHandler:
                 undone[name] = held.changed(status, weight)
         return undone, kept
 
+    def _previous_counts(
+        self, task: Task, undone: dict[str, DesiredStatus], kept: list[str]
+    ) -> dict[str, int]:
+        """Like `_previous_statuses`, for replication factors. Appends its reasons to `kept`."""
+        cluster = self._cluster
+        before = {name: count for name, _, count in task.before}
+        members = list(members_with(cluster, undone))
+        counts: dict[str, int] = {}
+        for op in filter(None, map(op_of, task.entries)):
+            if op.kind != "replicas" or op.node not in before:
+                continue
+            if cluster.factor(op.site).n != op.weight:
+                kept.append(f"the site {op.site} has been changed again since then")
+            elif before[op.node] and not cluster.sites.part(members, op.site):
+                kept.append(f"the site {op.site} has no nodes left")
+            else:
+                counts[op.site] = before[op.node]
+        return counts
+
     def _resume(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
         name = task_id(number)
@@ -350,6 +392,7 @@ class ChangeHandler:
         for op in ops:
             check_op(op, self._cluster, self.state)
         decision = decide(self._cluster, self._config, ops)
+        check_decision(self._cluster, self._config, ops, decision)
         again = self._record_decision(decision, [op.entry for op in ops])
         return self._commit_report(again, decision) | {"resumes": name}
 
@@ -372,7 +415,8 @@ class ChangeHandler:
         return reply
 
     def _bucket(self, body: Body) -> reports.Bucket:
-        reply = change_bucket(self._cluster, self._config.n, body)
+        counts = [site.n for site in self._cluster.site_list() if site.n]
+        reply = change_bucket(self._cluster, min(counts, default=self._config.n), body)
         self._cluster.turn.sync = True
         return reply
 
@@ -380,6 +424,8 @@ class ChangeHandler:
 
     def run(self, now_ms: int) -> None:
         """Once per gossip round, reconcile concurrent changes and finish leaving if empty."""
+        if self._cluster.sites.filling:
+            self._fill_watcher.run()
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + self._config.gossip_ms
@@ -457,5 +503,6 @@ def _digest_of(cluster: ClusterState) -> bytes:
         sorted(cluster.desired_statuses.items()),
         sorted(cluster.staged.items()),
         sorted(cluster.tasks),
+        sorted((site, factor.n) for site, factor in cluster.factors.items()),
     )
     return blake2b(_encode(what), digest_size=16).digest()

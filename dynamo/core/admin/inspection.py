@@ -1,4 +1,4 @@
-"""Handle RING and STATUS requests, which report a node's own view as JSON.
+"""Handle STATUS requests, which report a node's own view as JSON.
 
 Queries have no side effects (in riak#754, polling vnode status prevented handoff), and contact
 another node only if they name it (see `relay`). STATUS.what is one of:
@@ -40,6 +40,7 @@ import msgspec
 from dynamo.core.admin.changes import ChangeHandler
 from dynamo.core.admin.large_groups import large_groups
 from dynamo.core.admin.ringview import RingView
+from dynamo.core.admin.site_lag import SiteLag
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
@@ -82,7 +83,7 @@ class StatusCallbacks(NamedTuple):
 
 
 class Inspection:
-    """Handles a node's RING and STATUS requests."""
+    """Handles a node's STATUS requests."""
 
     def __init__(self, context: NodeContext, ring_name: str, others: StatusCallbacks) -> None:
         self._config = context.config
@@ -98,7 +99,8 @@ class Inspection:
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)
         changes = context.component(ChangeHandler)
-        self._relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
+        self._site_lag = context.component(SiteLag)
+        self._relay.handlers[m.Status] = self.on_status
         self._ring_name = ring_name
         self._began_ms = context.started_ms
         ringview = RingView(
@@ -107,8 +109,6 @@ class Inspection:
         self._callbacks = others
         self.auth_mode = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
-        # Every client polls once a second, so cache (table change count, names, packed owners).
-        self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
         # Queries with an argument. They raise ValueError if it is malformed.
         self.queries: dict[str, Callable[[str], object]] = {}
         name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
@@ -128,39 +128,6 @@ class Inspection:
             "groups named": lambda: large_groups(store, replica.trees, named=True),
             "repair": others.repair,
         }
-
-    def on_ring(self, client: Any, message: m.Ring, sent_at_ms: int) -> None:
-        if self._relay.forward(client, message, sent_at_ms):
-            return
-        config, table = self._config, self._table
-        if self._packed[0] != table.changes:
-            self._packed = (table.changes, *table.packed_owners())
-        _, names, owners = self._packed
-        known = [self._cluster.member(name) for name in names]
-        # A replica whose address is unknown still needs its index in the list.
-        members = [
-            [name, m.host if m else "", m.client_port if m else 0]
-            for name, m in zip(names, known, strict=True)
-        ]
-        limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
-        if message.known_version >= table.version:
-            owners = b""  # the client already has this large table
-        states = self._detector.states()
-        down = [name for name in names if states.get(name) == "down"]
-        response = m.RingIs(
-            message.req,
-            self._ring_name,
-            table.version,
-            table.n,
-            table.partitions,
-            config.r,
-            config.w,
-            members,
-            owners,
-            limits,
-            down if len(names) - len(down) >= quorum(len(names)) else [],
-        )
-        self._relay.respond(client, response)
 
     def on_status(self, client: Any, message: m.Status, sent_at_ms: int) -> None:
         if self._relay.forward(client, message, sent_at_ms):
@@ -188,9 +155,11 @@ class Inspection:
 
     def status(self) -> reports.Status:
         """Return the node's overall status."""
-        replica = self._replica
+        replica, sites = self._replica, self._cluster.sites
         return {
             "node": self._name,
+            "site": sites.of(self._name),
+            "first_site": sites.first,
             "cluster": self._ring_name,
             "version": VERSION,
             "build": self.build,
@@ -224,6 +193,7 @@ class Inspection:
             "corrupt": len(replica.missing),
             "gaps": self._callbacks.lost_rows(),
             **self._callbacks.identity(),
+            "lag": self._site_lag.report(),
             "stats": dict(sorted(replica.stats.items())),
         }
 

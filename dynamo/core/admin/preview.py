@@ -13,19 +13,20 @@ be lost where W or more are abandoned.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
-from dynamo.core.cluster.goals import Decision, task_id, task_progress
-from dynamo.core.cluster.items import FORCED, LEFT, REMOVED, STATUS_NAMES
+from dynamo.core.cluster.goals import Decision, SitePlan, task_id, task_progress
+from dynamo.core.cluster.items import LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
 from dynamo.core.quorum import levels
-from dynamo.core.safety.paxos import replicas_needed
+from dynamo.core.quorum.sites import can_move
+from dynamo.core.safety.paxos import next_owners
 
 SHOWN_MAX = 12  # messages of each kind; the rest are counted
 PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
@@ -63,11 +64,12 @@ class Preview:
         """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
         size = self._sample.rows_per_partition * self._sample.bytes_per_row
+        sites = self._sites()
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
             "staged": [op.report() for op in self._ops],
-            "n": config.n,
+            "n": next(iter(decision.plans.values())).n,
             "partitions": config.partitions,
             "moves": decision.moves,
             "arcs": len(decision.partition_ids),
@@ -79,7 +81,45 @@ class Preview:
             "violations": _shortened(self._violations()),
             "warnings": _shortened([*notes, *self._warnings()]),
             "loss": self._loss(),
+            "sites": sites,
+            "bytes_between_sites": round(self._moves_between_sites() * size),
+            "lowered": [self._lowered(site) for site in sites if site["n_after"] < site["n_now"]],
         }
+
+    def _sites(self) -> list[reports.PlanSite]:
+        decision = self._decision
+        members = decision.sites.split(list(decision.members))
+        sites: list[reports.PlanSite] = []
+        for site in decision.sites.order:
+            now, nodes = self._cluster.factor(site), len(members.get(site, ()))
+            after = decision.factors.get(site, now)
+            if now.n or nodes:
+                sites.append({"site": site, "n_now": now.n, "n_after": after.n, "nodes": nodes})
+        return sites
+
+    def _moves_between_sites(self) -> int:
+        """Count the first replicas of sites. The others are copied within their site."""
+        sites = self._decision.sites
+        lists = [pair for _, pair in self._moving()]
+        return sum(site not in sites.live(now) for now, then in lists for site in sites.split(then))
+
+    def _lowered(self, site: reports.PlanSite) -> str:
+        """Describe the failures that lose data with a site's lower replication factor."""
+        name, n, others = site["site"], site["n_after"], list(self._decision.plans)
+        if not n:
+            return (
+                f"the site {name} will keep no replicas and serve no clients: the loss of "
+                f"{' and '.join(others)} then loses all data"
+            )
+        w, w_now = (levels.default_r_w(self._config, count)[1] for count in (n, site["n_now"]))
+        if len(others) > 1:
+            what = f"in {name} can lose acknowledged writes that have not reached another site"
+        else:
+            what = (
+                f"can lose acknowledged writes, and the loss of {n} can lose every replica of a key"
+            )
+        disks = "1 disk" if w == 1 else f"{w} disks"
+        return f"with {_copies(n)} and w={w}, the loss of {disks} (now {w_now}) {what}"
 
     def _state(self, name: str) -> str:
         if name not in self._states:
@@ -97,7 +137,7 @@ class Preview:
 
     def _nodes(self) -> list[reports.PlanNode]:
         cluster, decision = self._cluster, self._decision
-        now, then = _shares(decision.before), _shares(decision.owners)
+        now, then = self._shares(decision.before), self._shares(decision.owners)
         names = dict.fromkeys(
             sorted(
                 (
@@ -116,6 +156,7 @@ class Preview:
             nodes.append(
                 {
                     "node": name,
+                    "site": decision.sites.of(name),
                     "zone": record.zone if record else "",
                     "weight": desired.weight if desired else 1,
                     "status": STATUS_NAMES[cluster.status(name)],
@@ -127,6 +168,12 @@ class Preview:
                 }
             )
         return nodes
+
+    def _shares(self, table: Sequence[Owners]) -> tuple[Counter[str], Counter[str]]:
+        """Count each node's replicas and primary partitions."""
+        primaries = self._decision.sites.primaries
+        every = Counter(name for owners in table for name in owners)
+        return every, Counter(name for owners in table for name in primaries(owners))
 
     # --- risks and warnings
 
@@ -157,7 +204,9 @@ class Preview:
         at_risk: dict[str, dict[int, None]] = {}
         needed = 0
         for partition, lists in self._moving():
-            for owners in lists:
+            for owners in [
+                x for names in lists for x in self._decision.sites.split(names).values()
+            ]:
                 left = self.usable(owners)
                 if self.needed(owners) == len(left):
                     needed = max(needed, self.needed(owners))
@@ -172,28 +221,40 @@ class Preview:
         ]
 
     def _violations(self) -> list[str]:
-        config, members = self._config, self._decision.members
-        quota = Quota(members, config.n, config.partitions)
+        return self._per_site(self._placement_violations) + self._stuck()
+
+    def _per_site(self, describe: Callable[[SitePlan], list[str]]) -> list[str]:
+        plans = self._decision.plans
+        return [
+            f"in {site}, {text}" if len(plans) > 1 else text
+            for site, plan in plans.items()
+            for text in describe(plan)
+        ]
+
+    def _placement_violations(self, plan: SitePlan) -> list[str]:
+        config, (members, n) = self._config, plan
+        quota = Quota(members, n, config.partitions)
         violations = []
-        if len(members) < config.n:
+        if len(members) < n:
             violations.append(
-                f"{_members(len(members))} for N={config.n}: only {_copies(len(members))} per key"
+                f"{_members(len(members))} for N={n}: only {_copies(len(members))} per key"
             )
         per_member = config.partitions * quota.length / len(members)
-        if len(members) > config.n and per_member < PARTITIONS_PER_MEMBER:
+        if len(members) > n and per_member < PARTITIONS_PER_MEMBER:
             violations.append(
                 f"{config.partitions} partitions give each member {per_member:.0f} on average; "
                 f"with fewer than {PARTITIONS_PER_MEMBER}, data is distributed unevenly"
             )
-        return violations + self._stuck()
+        return violations
 
     def _stuck(self) -> list[str]:
         """Describe the partitions that cannot move now, ignoring abandoned replicas."""
         count = 0
         removed: dict[str, None] = {}
-        for _, (now, _) in self._moving():
-            needed = replicas_needed(self._config, now, self._is_abandoned)
-            if needed > sum(not self._is_abandoned(name) for name in self.usable(now)):
+        sites = self._decision.sites
+        for _, (now, then) in self._moving():
+            step = next_owners(sites, now, then, self._is_gone) or then
+            if not can_move(self._config, sites, now, step, self.usable(now)):
                 count += 1
                 removed |= {n: None for n in now if self._is_gone(n) and not self._is_abandoned(n)}
         if not count:
@@ -208,13 +269,10 @@ class Preview:
         ]
 
     def _is_abandoned(self, name: str) -> bool:
-        desired = self._decision.desired_statuses.get(name) or self._cluster.desired_statuses.get(
-            name
-        )
-        return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
+        return self._decision.sites.is_force_removed(name)
 
     def _warnings(self) -> list[str]:
-        warnings = self._zone_warnings()
+        warnings = self._per_site(self._zone_warnings) + self._site_warnings()
         gains = Counter(
             name for _, (now, then) in self._moving() for name in then if name not in now
         )
@@ -236,14 +294,28 @@ class Preview:
             )
         return warnings
 
-    def _zone_warnings(self) -> list[str]:
+    def _site_warnings(self) -> list[str]:
+        """Warn of joins to a site without replicas, and of sites that tolerate no failure."""
+        decision = self._decision
+        joined = [name for name in decision.desired_statuses if name in decision.members]
+        return [
+            f"the site {site} keeps no replicas until: dynamo cluster replicas {site}=COUNT"
+            for site in decision.sites.split(joined)
+            if site not in decision.plans
+        ] + [
+            f"with {_copies(factor.n)}, strict requests in {site} fail while any replica is down"
+            for site, factor in decision.factors.items()
+            if factor.n and self.needed(("",) * factor.n) == factor.n
+        ]
+
+    def _zone_warnings(self, plan: SitePlan) -> list[str]:
         """Warn of fewer zones than replicas. This may be unavoidable, so it is not a violation."""
-        quota = Quota(self._decision.members, self._config.n, self._config.partitions)
+        quota = Quota(plan.members, plan.n, self._config.partitions)
         zones = len(dict.fromkeys(quota.zone.values()))
         if zones < 2 or quota.zone_cap < 2:
             return []
         return [
-            f"N={self._config.n} replicas share {zones} zones: a zone failure may take down "
+            f"N={plan.n} replicas share {zones} zones: a zone failure may take down "
             f"{quota.zone_cap} replicas of a key"
         ]
 
@@ -252,7 +324,7 @@ class Preview:
         names = [
             name
             for name, desired in sorted(self._decision.desired_statuses.items())
-            if desired.status == REMOVED and desired.flags & FORCED
+            if desired.is_force_removed
         ]
         if not names:
             return ""
@@ -260,12 +332,13 @@ class Preview:
         for owners in self._decision.before:
             if not any(name in owners for name in names):
                 continue
-            given = sum(
-                self._is_abandoned(name) or self._cluster.status(name) == LEFT for name in owners
-            )
-            if given == len(owners):
+            given = {x for x in owners if self._is_abandoned(x) or self._cluster.status(x) == LEFT}
+            if len(given) == len(owners):
                 every += 1
-            elif given >= levels.default_r_w(self._config, len(owners))[1]:
+            elif any(
+                len(given.intersection(part)) >= levels.default_r_w(self._config, len(part))[1]
+                for part in self._decision.sites.split(owners).values()
+            ):
                 some += 1
         who = ", ".join(names)
         if not every and not some:
@@ -275,18 +348,16 @@ class Preview:
             parts.append(
                 f"{count_text(every)} {_have(every)} no other replica: all keys there are lost"
             )
-        if some:
+        if some and len(self._decision.sites.split(self._decision.before[0])) > 1:
+            parts.append(
+                f"writes that {who} had acknowledged but not sent to another site are lost"
+            )
+        elif some:
             parts.append(
                 f"{count_text(some)} {_have(some)} too few replicas left: writes there that only "
                 f"{who} had acknowledged are lost"
             )
         return "; ".join(parts)
-
-
-def _shares(table: Sequence[Owners]) -> tuple[Counter[str], Counter[str]]:
-    """Count each node's replicas and primary partitions."""
-    every = Counter(name for owners in table for name in owners)
-    return every, Counter(owners[0] for owners in table if owners)
 
 
 def _shortened(sentences: list[str]) -> list[str]:

@@ -18,7 +18,8 @@ from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import TaskProgress, task_id, task_progress
 from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.membership_ops import PeerState, op_of, staged_ops
-from dynamo.core.safety.paxos import replicas_needed
+from dynamo.core.quorum.sites import can_move
+from dynamo.core.safety.paxos import next_owners
 
 # For each node that is down, how many of the given partitions still need to sync with it.
 Missed = Callable[[Iterable[int]], dict[str, int]]
@@ -54,6 +55,7 @@ class RingView:
                     "node": name,
                     "address": f"{record.host}:{record.client_port}" if record else "",
                     "peer": f"{record.host}:{record.peer_port}" if record else "",
+                    "site": cluster.sites.of(name) if desired else "",
                     "zone": record.zone if record else "",
                     "weight": desired.weight if desired else 1,
                     "status": STATUS_NAMES[cluster.status(name)],
@@ -144,7 +146,7 @@ class RingView:
                 self._cluster.goals[partition].owners,
             )
             silent.update(name for name in goal if name not in current and self._state(name) != UP)
-            if self._too_few(current):
+            if self._too_few(current, goal):
                 few += 1
                 gone += [
                     n
@@ -174,10 +176,11 @@ class RingView:
             f"dynamo cluster remove {name}"
         )
 
-    def _too_few(self, current: tuple[str, ...]) -> bool:
-        voters = [name for name in current if not self._cluster.is_force_removed(name)]
-        usable = [n for n in voters if not self._cluster.has_departed(n) and self._state(n) != DOWN]
-        return len(usable) < replicas_needed(self._config, current, self._cluster.is_force_removed)
+    def _too_few(self, current: tuple[str, ...], goal: tuple[str, ...]) -> bool:
+        sites, has_departed = self._cluster.sites, self._cluster.has_departed
+        usable = [name for name in current if not has_departed(name) and self._state(name) != DOWN]
+        step = next_owners(sites, current, goal, has_departed) or goal
+        return not can_move(self._config, sites, current, step, usable)
 
 
 def _sentence(entry: tuple[str, ...]) -> str:

@@ -1,9 +1,9 @@
 """Tracks the data transfers of partition moves.
 
-A node that is gaining or releasing a partition syncs with `need` replicas, each approved by `moves`
-(see `paxos`, V8). It requests all their roots, syncs with one at a time (`merkle_diff`), and then
-rechecks the others, because the first sync brings most of the data. Rows are sent once, and an
-interrupted transfer resumes. A lost page is requested again with a longer timeout.
+A node that is gaining or releasing a partition syncs with a quorum of replicas, each approved by
+`moves` (see `paxos`, V8). It requests all their roots, syncs with one at a time (`merkle_diff`),
+and then rechecks the others, because the first sync brings most of the data. Rows are sent once,
+and an interrupted transfer resumes. A lost page is requested again with a longer timeout.
 
 When a replica set only shrinks, the remaining replicas must receive the departing node's rows.
 Pushed rows are rechecked until the peer has them or newer versions; otherwise lost frames could
@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection
 from dynamo.core.antientropy.merkle_diff import TreeWalk
 from dynamo.core.base.throttle import TokenBucket
 from dynamo.core.base.turn import NEVER_MS
+from dynamo.core.quorum.sites import SiteQuorum
 from dynamo.core.values import dvv
 
 RETRY_MS = 500
@@ -27,29 +28,29 @@ PUSHED_MS = 20  # pushed rows have most likely arrived after this long
 
 
 class PartitionCopy:
-    """A transfer that syncs one partition with `need` approved replicas."""
+    """A transfer that syncs one partition with each quorum of `stages` in turn."""
 
     __slots__ = (
         "allowed",
         "ask",
         "bytes",
         "differ",
-        "need",
         "partition",
         "remaining",
         "retry",
         "rows",
+        "stages",
         "synced_with",
         "unconfirmed",
         "walk",
     )
 
-    def __init__(self, partition: int, need: int, stay: Collection[str]) -> None:
+    def __init__(self, partition: int, stages: list[SiteQuorum], stay: Collection[str]) -> None:
         self.partition = partition
-        self.need = need
+        self.stages = stages
         self.remaining = stay  # the remaining replicas, which must receive this node's rows
         self.unconfirmed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> pushed rows
-        self.allowed: dict[str, None] = {}
+        self.allowed: dict[str, bool] = {}  # approved peer -> whether its stage has begun
         self.ask: dict[str, None] = {}  # peers to request roots from in the next step
         self.retry: dict[str, int] = {}  # peer that does not count yet -> when to ask it again
         self.differ: dict[str, None] = {}
@@ -57,6 +58,19 @@ class PartitionCopy:
         self.walk: TreeWalk | None = None
         self.rows = 0
         self.bytes = 0
+
+    def stage(self) -> SiteQuorum | None:
+        """The first quorum that it has not synced with, or None if it is complete."""
+        return next((stage for stage in self.stages if not stage.is_met(self.synced_with)), None)
+
+    def ask_new_sources(self) -> None:
+        """Begin with the approved peers that the current stage needs."""
+        waiting = [peer for peer, is_asked in self.allowed.items() if not is_asked]
+        stage = self.stage() if waiting else None
+        for peer in waiting:
+            if stage is not None and peer in stage.names:
+                self.allowed[peer] = True
+                self.ask[peer] = None
 
 
 class PartitionCopies:
@@ -70,15 +84,16 @@ class PartitionCopies:
         self._asked: dict[int, tuple[str, list[PartitionCopy], int]] = {}
         self._parked: dict[int, TreeWalk] = {}  # partition -> walk waiting for the rate limit
 
-    def allow(self, partition: int, peer: str, need: int, stay: Collection[str]) -> None:
-        """Approve `peer` as a source. If `need` is 0, no source is required."""
+    def allow(
+        self, partition: int, peer: str, stages: list[SiteQuorum], stay: Collection[str]
+    ) -> None:
+        """Start or update a transfer, and approve `peer` as a source unless it is ""."""
         copy = self.by_partition.get(partition)
         if copy is None:
-            copy = self.by_partition[partition] = PartitionCopy(partition, need, stay)
-        copy.need = need
-        if peer and peer not in copy.allowed:
-            copy.allowed[peer] = None
-            copy.ask[peer] = None
+            copy = self.by_partition[partition] = PartitionCopy(partition, stages, stay)
+        copy.stages = stages
+        if peer:
+            copy.allowed.setdefault(peer, False)
 
     def restart(self, partition: int) -> None:
         """Restart a partition's transfer after local rows were lost."""
@@ -86,7 +101,7 @@ class PartitionCopies:
         if copy is not None:
             self.drop(partition)
             for peer in copy.allowed or ("",):
-                self.allow(partition, peer, copy.need, copy.remaining)
+                self.allow(partition, peer, copy.stages, copy.remaining)
 
     def drop(self, partition: int) -> None:
         """Cancel a transfer whose ownership record is obsolete."""
@@ -100,9 +115,7 @@ class PartitionCopies:
 
     def take_completed(self) -> list[PartitionCopy]:
         """Complete the transfers that have synced with enough replicas."""
-        completed = [
-            copy for copy in self.by_partition.values() if len(copy.synced_with) >= copy.need
-        ]
+        completed = [copy for copy in self.by_partition.values() if copy.stage() is None]
         for copy in completed:
             self.drop(copy.partition)
             self.done[copy.partition] = copy
@@ -121,6 +134,7 @@ class PartitionCopies:
                     copy.ask[peer] = None
         by_peer: dict[str, list[PartitionCopy]] = {}
         for copy in self.by_partition.values():
+            copy.ask_new_sources()
             for peer, at_ms in list(copy.retry.items()):
                 if now_ms >= at_ms:
                     del copy.retry[peer]
@@ -198,20 +212,11 @@ class PartitionCopies:
 
     def _wait_ms(self, copy: PartitionCopy, walk: TreeWalk) -> int:
         """Return the delay before rechecking a peer, or 0 if it has all the pushed rows."""
-        unconfirmed = copy.unconfirmed.get(walk.peer)
-        if unconfirmed is None:
-            unconfirmed = copy.unconfirmed[walk.peer] = {
-                storage_key: sent for storage_key, (sent, _) in walk.pushed.items()
-            }
-            return PUSHED_MS if unconfirmed else 0
-        before = len(unconfirmed)
-        for storage_key, context in list(unconfirmed.items()):
-            _, held = walk.pushed.get(storage_key, (context, context))  # the peer has it
-            if all(held.get(actor, 0) >= n for actor, n in context.items()):
-                del unconfirmed[storage_key]
+        before = copy.unconfirmed.get(walk.peer)
+        unconfirmed = copy.unconfirmed[walk.peer] = walk.unconfirmed(before)
         if not unconfirmed:
             return 0
-        return PUSHED_MS if len(unconfirmed) < before else RETRY_MS
+        return PUSHED_MS if before is None or len(unconfirmed) < len(before) else RETRY_MS
 
     def on_page_lost(self, walk: TreeWalk, reachable: bool) -> None:
         """Retry a lost page, with another replica if this one is down."""

@@ -31,6 +31,7 @@ from dynamo.core.antientropy.copying import PartitionCopies
 from dynamo.core.antientropy.merkle_diff import DIGEST_BYTES, WALK_TIMEOUT_MS, MerkleDiff
 from dynamo.core.antientropy.peer_progress import PeerProgress, PeerSync, PendingComparisons
 from dynamo.core.antientropy.schedule import WalkSchedule
+from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
@@ -40,6 +41,7 @@ from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, OwnershipTable
 from dynamo.core.quorum import levels
+from dynamo.core.quorum.sites import SiteQuorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import gaining
 from dynamo.core.safety.sync_status import SyncStatus
@@ -64,6 +66,7 @@ class Exchange:
         self.throttle = context.component(RepairThrottle)
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
         self.sync_status = context.add(SyncStatus(context))
+        self.verification = context.add(Verification(context, self._reqs))
         self.copies = PartitionCopies(context.config.transfer_bytes_per_s, context.started_ms)
         self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
@@ -119,7 +122,7 @@ class Exchange:
         """
         if not self.sync_status.unsynced:
             return False
-        owners = min(self._config.n, len(self._table.members))
+        owners = self._table.n
         return levels.default_r_w(self._config, owners)[0] >= owners or any(
             peer.unsynced or not self._detector.usable(name) for name, peer in self._peers.items()
         )
@@ -158,6 +161,12 @@ class Exchange:
                 peer.full_due_ms = min(peer.full_due_ms, soon_ms)
                 self.wake()
 
+    def verify(self, now_ms: int) -> None:
+        """Start confirming that the other sites have all of this node's rows."""
+        self.verification.restart()
+        sites = self._table.sites
+        self.sync_soon(now_ms, [x for x in self._peers if sites.of(x) != sites.of(self._me)])
+
     def compare(self, partition_ids: list[int], now_ms: int) -> None:
         """Sync these partitions with all their replicas immediately."""
         for name, peer in self._peers.items():
@@ -165,11 +174,11 @@ class Exchange:
             if asked:
                 self._send_roots(name, asked, True)
 
-    def allow(self, partition: int, peer: str, needed: int) -> None:
-        """Approve a source for a transfer that requires `needed` syncs started from now on."""
+    def allow(self, partition: int, peer: str, stages: list[SiteQuorum]) -> None:
+        """Approve a source for a transfer that requires syncs with these quorums from now on."""
         ownership = self._table.ownerships[partition]
         stay = () if gaining(ownership) else ownership.next
-        self.copies.allow(partition, peer, needed, stay)
+        self.copies.allow(partition, peer, stages, stay)
         self.wake()
 
     def run(self, now_ms: int) -> None:
@@ -204,6 +213,9 @@ class Exchange:
             for partition in self.sync_status.unsynced
             if self.sync_status.needs_sync_with(partition, name)
         ]
+        if self.verification.pending:
+            unverified = [x for x in peer.partition_ids if self.verification.needs(x, name)]
+            lacking = list(dict.fromkeys(lacking + unverified))
         peer.due_ms = now_ms + (min(wait_ms, UNSYNCED_RETRY_MS) if lacking else wait_ms)
         if lacking and not hurried and now_ms < peer.full_due_ms:
             # Comparing all partitions twice a second would block clients for 5 ms each time.
@@ -326,6 +338,7 @@ class Exchange:
                 self._differs(sender, peer, partition, immediate, sent_at_ms)
             else:
                 peer.found_equal(partition, sent_at_ms)
+                self.verification.on_equal(partition, sender, message.req)
                 self.sync_status.record_sync(partition, sender, partition not in peer.unsynced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
@@ -344,6 +357,7 @@ class Exchange:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
         lacks = self.sync_status.needs_sync_with(partition, name)
+        lacks = lacks or self.verification.needs(partition, name)
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

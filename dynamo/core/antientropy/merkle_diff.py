@@ -55,6 +55,7 @@ class TreeWalk:
         "counts",
         "due_ms",
         "end",
+        "first_req",
         "immediate",
         "keys",
         "partition",
@@ -75,7 +76,7 @@ class TreeWalk:
         self.immediate = immediate
         self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
         self.at, self.end = ring.partition_range(partition)
-        self.asked_ms = self.due_ms = 0
+        self.asked_ms = self.due_ms = self.first_req = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
         self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
@@ -86,6 +87,17 @@ class TreeWalk:
         # each key sent to (the context sent, the context that the peer had).
         self.peer_remains = False
         self.pushed: dict[bytes, tuple[dvv.Context, dvv.Context]] = {}
+
+    def unconfirmed(self, earlier: dict[bytes, dvv.Context] | None) -> dict[bytes, dvv.Context]:
+        """Return the rows of an `earlier` result that the peer lacked, or else all pushed rows."""
+        if earlier is None:
+            return {storage_key: sent for storage_key, (sent, _) in self.pushed.items()}
+        return {
+            storage_key: sent
+            for storage_key, sent in earlier.items()
+            if storage_key in self.pushed
+            and any(self.pushed[storage_key][1].get(actor, 0) < n for actor, n in sent.items())
+        }
 
     @property
     def is_complete(self) -> bool:
@@ -141,7 +153,7 @@ class MerkleDiff:
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.partition_range(walk.partition))]
         pages = walk.spans is not None  # only pages have large responses
-        walk.asked_ms = now_ms
+        walk.asked_ms, walk.first_req = now_ms, walk.first_req or req
         walk.due_ms = now_ms + (WALK_TIMEOUT_MS << min(late, LATE_MAX) * pages)
         if walk.spans is None:
             wait_ms = self._config.background_timeout_ms

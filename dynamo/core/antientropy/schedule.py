@@ -20,11 +20,13 @@ from dynamo.core.antientropy.merkle_diff import (
     TreeWalk,
 )
 from dynamo.core.antientropy.peer_progress import PeerProgress, PeerSync
+from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.safety.sync_status import SyncStatus
 
 
@@ -36,7 +38,10 @@ class WalkSchedule:
     ) -> None:
         """`reqs` generates request ids and is shared with `exchange`."""
         self._config = context.config
+        self._me = context.name
         self.stats = context.stats
+        self._table = context.component(OwnershipTable)
+        self._verification = context.component(Verification)
         self._detector = context.component(FailureDetector)
         self._throttle = context.component(RepairThrottle)
         self._sync_status = context.component(SyncStatus)
@@ -79,17 +84,18 @@ class WalkSchedule:
             busy[walk.peer] = busy.get(walk.peer, 0) + 1
         # Unresponsive peers go last. Otherwise replicas that can reach each other could keep asking
         # the same unreachable peer about a partition and never sync (I5).
-        silent = self._silent
-        for name in sorted(waiting, key=lambda name: (silent.get(name, 0), busy[name])):
+        silent, site_of = self._silent, self._table.sites.of
+        order = {x: (silent.get(x, 0), site_of(x) != site_of(self._me), busy[x]) for x in waiting}
+        for name in sorted(waiting, key=order.__getitem__):
             free = self._config.exchange_arcs - busy[name]
             if free <= 0 or self._detector.state(name) != "up":
                 continue
             for partition in self._next_partitions(name, waiting[name], walked)[:free]:
                 if self._free_ms(partition, now_ms) <= now_ms:
                     walked[partition] = None
-                    self.ask(
-                        TreeWalk(name, partition, waiting[name].differing.pop(partition)), now_ms
-                    )
+                    walk = TreeWalk(name, partition, waiting[name].differing.pop(partition))
+                    walk.peer_remains = self._verification.needs(partition, name)
+                    self.ask(walk, now_ms)
 
     def _next_partitions(self, name: str, peer: PeerSync, walked: dict[int, None]) -> list[int]:
         """Order the partitions to walk with a peer: unsynced first, then least recently matched.
@@ -165,6 +171,7 @@ class WalkSchedule:
         if not walk.counts:
             peer.unsynced[partition] = None
         peer.found_equal(partition, now_ms)
+        self._verification.on_walk(walk)
         self._sync_status.record_sync(partition, walk.peer, partition not in peer.unsynced)
         peer.keys[partition] = walk.keys
 

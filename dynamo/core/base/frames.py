@@ -31,6 +31,7 @@ from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message, O
 
 VERSION = 1
 GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has groups
+SITES_VERSION = 3  # likewise, for a ring that uses sites or has changed its replication factor
 IDENT_BITS = 22
 IDENT_MASK = (1 << IDENT_BITS) - 1  # mask for the random, per-process part of a boot
 MAGIC = b"dy"
@@ -70,10 +71,12 @@ def encode_frame(
     sent_ms: int,
     messages: Sequence[Message],
     grouped: bool = False,
+    has_sites: bool = False,
 ) -> bytes:
-    """Pack one batch for one receiver. Releases without groups reject a `grouped` frame."""
+    """Pack one batch for one receiver. The last two flags make earlier releases reject it."""
     body = _encode((tag, sender, boot, sent_ms, messages))
-    return _HEAD.pack(MAGIC, GROUPS_VERSION if grouped else VERSION, 0, crc32(body)) + body
+    version = SITES_VERSION if has_sites else GROUPS_VERSION if grouped else VERSION
+    return _HEAD.pack(MAGIC, version, 0, crc32(body)) + body
 
 
 def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
@@ -87,7 +90,7 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     magic, version, _, crc = _HEAD.unpack_from(frame)
     if magic != MAGIC:
         raise Malformed("not a dynamo frame", reason="foreign")
-    if version != VERSION and (version != GROUPS_VERSION or Claim not in allowed):  # peers only
+    if version != VERSION and not (VERSION < version <= SITES_VERSION and Claim in allowed):
         raise Malformed(f"protocol version {version}; this side speaks {VERSION}", reason="version")
     body = frame[_HEAD.size :]
     if crc32(body) != crc:

@@ -221,7 +221,7 @@ class LagIs(Message, tag=92):
 
 
 class Gossip(Message, tag=47):
-    promise: list[Any]  # [n, r, w, partitions]
+    promise: list[Any]  # see `fixed_settings.shared`
     life: int
     hash: int  # of the whole cluster state
     level: int = 0
@@ -252,7 +252,7 @@ class Origin(Message, tag=88):
 
     ring: tuple[int, ...] | None
     generation: int
-    sites: int = 0  # 1: the ring uses sites or has changed N (see `releases.mark_sites_in_use`)
+    sites: int = 0  # 1: the ring uses sites or has changed N (see `ClusterState.use_sites`)
 
 
 class AskFounder(Message, tag=89):
@@ -265,7 +265,7 @@ class FounderIs(Message, tag=90):
     round: int
     disk: int
     founders: list[str]
-    settings: list[int]  # [n, r, w, partitions]
+    settings: list[int | str]  # see `fixed_settings.shared`
 
 
 class Register(WithRegister, tag=50):

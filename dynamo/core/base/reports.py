@@ -106,8 +106,8 @@ class Identity(TypedDict):
     set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
     began_empty: NotRequired[bool]
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
-    refused_settings: NotRequired[dict[str, dict[str, int]]]  # of nodes that this one rejects
-    locked_out: NotRequired[list[str]]  # peers whose release is too old for this ring's groups
+    refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects
+    locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 
@@ -144,7 +144,7 @@ class Status(Identity):
     settings: NotRequired[dict[str, int]]  # as configured; `n` is that of the ring's creation
     site: NotRequired[str]
     first_site: NotRequired[str]
-    lag: NotRequired[Lag]  # only in a ring with several sites
+    lag: NotRequired[Lag]
     writable: bool
     directory_error: NotRequired[str]  # why it is not writable, unless its disk is full
     peers: dict[str, str]

@@ -15,3 +15,5 @@ ASIDE = 8  # storage key -> a possibly deleted row, kept for review (see `quaran
 PURGED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
 
 ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, PURGED)
+
+SITES_IN_USE = b"sites"  # in RING: see `ClusterState.use_sites`

@@ -47,7 +47,7 @@ class Bootstrap:
         self._cluster = context.component(ClusterState)
         self._lineage = context.component(Lineage)
         self._founders = sorted(founders)
-        self._settings = list(fixed_settings.effective(context.config).values())
+        self._settings = fixed_settings.shared(context.config)
         self._round_ms = context.config.gossip_ms
         self._due_ms = 0 if founders else None
         self._round = -1
@@ -122,7 +122,7 @@ class Bootstrap:
         if self.resolving:
             return "a seed name to resolve"
         if self._differing:
-            return f"{', '.join(self._differing)} to use the same founders, n, r, w and partitions"
+            return f"{', '.join(self._differing)} to use the same founders and [cluster] settings"
         missing = [x for x in self._founders if x not in self._disks and x != self._cluster.name]
         if missing:
             return f"an existing ring, or for {', '.join(missing)} to bootstrap a new one"

@@ -30,15 +30,16 @@ from typing import Any
 import mmh3
 import msgspec
 
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import SITE_NAME
 from dynamo.core.base.frames import IDENT_BITS, IDENT_MASK
 from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import RING
+from dynamo.core.base.spaces import RING, SITES_IN_USE
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.items import (
     BUCKET,
     COUNTER_MAX,
-    FORCED,
     IN,
     JUMP_MAX,
     KEY_MAX,
@@ -63,6 +64,7 @@ from dynamo.core.cluster.items import (
     Item,
     NodeRecord,
     Properties,
+    ReplicationFactor,
     Staged,
     Task,
     bucket_of,
@@ -78,6 +80,7 @@ from dynamo.core.cluster.ring import (
     OwnershipTable,
     legacy_owners,
 )
+from dynamo.core.cluster.site_layout import factor_of, site_map
 
 # One or two conflicting claims can be old records from before this node lost its disk. Repeated
 # claims come from another process, started from a copy of this node's configuration file.
@@ -86,6 +89,11 @@ DUPLICATE_CLAIMS = 4
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode
 _digest = mmh3.mmh3_x64_128_digest
+_NAME_PATTERNS = {"p": BUCKET, "f": SITE_NAME}
+
+
+def _fields(item: Any) -> Any:
+    return item.fields if type(item) is DesiredStatus else item
 
 
 class ClusterState:
@@ -118,6 +126,7 @@ class ClusterState:
         self.boots: dict[str, Boot] = {}
         self.collected: dict[str, CollectionMark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
+        self.factors: dict[str, ReplicationFactor] = {}  # by site
         self._named: dict[str, dict[str, Any]] = {
             "n": self.records,
             "w": self.desired_statuses,
@@ -126,6 +135,7 @@ class ClusterState:
             "c": self.collected,
             "k": self.keys,
             "p": self.properties,
+            "f": self.factors,
         }
         self.tasks: dict[int, Task] = {}
         self.goals = [NO_GOAL] * config.partitions
@@ -145,6 +155,8 @@ class ClusterState:
         self.block_reasons: dict[str, str] = {}
         self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
         self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
+        self.sites = self.table.sites
+        self.turn.has_sites = context.store.get(RING, SITES_IN_USE) is not None
         self._unknown_partitions = config.partitions
         self._owned: Counter[str] = Counter()  # current and future partitions per node
         # Non-members that still own partitions, because an aborted join is not fully undone.
@@ -183,7 +195,7 @@ class ClusterState:
 
     def _load(self) -> None:
         if self.confirmed and self.store.get(RING, fixed_settings.KEY) is None:
-            self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
+            fixed_settings.store(self.store, self._config)
         for key, value in list(self.store.scan(RING)):
             name = key.decode()
             if name[1:2] == "/" and name[0] in KINDS:
@@ -249,7 +261,18 @@ class ClusterState:
         # partitions before it is confirmed, and may be the only node that can drive them.
         self.membership_version += 1
         self.store.put(RING, b"confirmed", b"")
-        self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
+        fixed_settings.store(self.store, self._config)
+
+    def use_sites(self) -> None:
+        """Record permanently that the ring uses sites or has changed its replication factor.
+
+        Earlier releases would miscount its replicas. The mark therefore raises the storage format
+        and the version of peer frames, both of which they reject. It spreads with every frame.
+        """
+        if not self.turn.has_sites:
+            self.turn.has_sites = True
+            self.store.put(RING, SITES_IN_USE, b"1")
+            self._update_members()
 
     def drain(self, on: bool) -> None:
         """Start or stop rejecting client requests in preparation for a shutdown."""
@@ -303,7 +326,7 @@ class ClusterState:
     def is_force_removed(self, name: str) -> bool:
         """Return whether a node was force-removed, abandoning its replicas."""
         desired = self.desired_statuses.get(name)
-        return desired is not None and desired.status == REMOVED and bool(desired.flags & FORCED)
+        return desired is not None and desired.is_force_removed
 
     def has_later_boot(self, name: str, boot: int) -> bool:
         """Return whether the ring knows a later boot of a node than the `boot` in its frames.
@@ -342,6 +365,25 @@ class ClusterState:
             if desired.status == IN
         }
 
+    def factor(self, site: str) -> ReplicationFactor:
+        """Return a site's replication factor."""
+        return factor_of(self._config, self.factors, site)
+
+    def site_list(self) -> list[m.Site]:
+        """Return the sites that have members, replicas or a replication factor, oldest first."""
+        members = self.sites.split(self.table.names)
+        owning = self.sites.split([name for name, count in self._owned.items() if count])
+        listed = []
+        for site in self.sites.order:
+            n, nodes = self.factor(site).n, members.get(site, ())
+            if n and nodes:
+                state = m.FILLING if site in self.sites.filling else m.SERVING
+            else:
+                state = m.RETIRING if site in owning else m.EMPTY
+            if n or nodes or site in owning:
+                listed.append(m.Site(site, n, state, nodes))
+        return listed
+
     def _update_members(self) -> None:
         """Update the table's members, and whether this node serves requests, from the items."""
         self._members_stale = False
@@ -359,6 +401,11 @@ class ClusterState:
         members = [member for member in map(self.member, names) if member is not None]
         if members != list(self.table.members.values()):
             self.table.set_members(members)
+        sites = self.sites = site_map(
+            self._config, self.desired_statuses, self.factors, self.turn.has_sites
+        )
+        counts = {site: self.factor(site).n for site in (sites.of(self.name), *sites.order)}
+        self.table.set_sites(self._config, sites, self.name, counts)
         self.membership_version += 1
         self.closed = self._closed_reason()
 
@@ -400,7 +447,7 @@ class ClusterState:
     def merge(self, key: Any, item: Any) -> bool:
         """Merge a received item and return whether it was new. Raises `Malformed`."""
         is_new = self._merge(key, item)
-        if is_new and (key[0] in "nw" or self._members_stale):
+        if is_new and (key[0] in "nwf" or self._members_stale):
             self._update_members()
         return is_new
 
@@ -415,7 +462,7 @@ class ClusterState:
             try:
                 if self._merge(key, item):
                     merged += 1
-                    settled = settled and key[0] not in "nw"
+                    settled = settled and key[0] not in "nwf"
             except Malformed:
                 refused += 1
         self.stats["ring_items_refused"] += refused
@@ -425,7 +472,7 @@ class ClusterState:
 
     def _merge(self, key: Any, item: Any) -> bool:
         new = self._parse_item(key, item)
-        held = self.item(key)
+        held = self._held(key)
         if key == "n/" + self.name:
             return self._refute(new)
         if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
@@ -510,19 +557,15 @@ class ClusterState:
             number = int(rest) if rest.isdecimal() else 0
             if key != f"t/{number}" or not 0 < number < COUNTER_MAX:
                 raise Malformed("task item has no number")
-        elif not (BUCKET if key[0] == "p" else NAME).fullmatch(rest):
+        elif not _NAME_PATTERNS.get(key[0], NAME).fullmatch(rest):
             raise Malformed("cluster state item has an invalid name")
-        held = self.item(key)
+        held = self._held(key)
         try:
-            if held is not None and _encode(item) == _encode(held):
+            if held is not None and _encode(item) == _encode(_fields(held)):
                 return held  # the usual case while many partitions are moving
             new = kind.parse(item)
         except (TypeError, ValueError, LookupError, AttributeError, OverflowError):
             raise Malformed(f"malformed cluster state item of kind {key[0]}") from None
-        if key[0] in "rg" and max(map(len, new[2 if key[0] == "g" else 3 :])) > self._config.n:
-            raise Malformed("more owners than the replication factor allows")
-        if key[0] == "p" and max(new.r, new.w) > self._config.n:
-            raise Malformed("consistency level can never be met")
         if key[0] == "t" and len(_encode(new)) > TASK_BYTES_MAX:
             raise Malformed("task exceeds the size limits")
         if kind.counter(new) - (kind.counter(held) if held is not None else 0) > JUMP_MAX:
@@ -532,7 +575,7 @@ class ClusterState:
     def _has_room(self, key: str) -> bool:
         if key[0] == "n":
             return len(self.records) < NODES_MAX
-        if key[0] in "wslkp":
+        if key[0] in "wslkpf":
             return len(self._named[key[0]]) < NODES_MAX
         if key[0] == "t":
             return len(self.tasks) < TASKS_MAX or int(key[2:]) > min(self.tasks)
@@ -543,7 +586,7 @@ class ClusterState:
         held = self.item(key)
         if held is not None:
             self._toggle_hash(key, _encode(held))
-        value = _encode(item)
+        value = _encode(_fields(item))
         self._toggle_hash(key, value)
         if not stored:
             self.store.put(RING, key.encode(), value)
@@ -563,6 +606,8 @@ class ClusterState:
             if kind == "c":
                 self.newly_collected[int(rest)] = None
             self.keys_version += kind == "k"
+            if kind == "f" or (kind == "w" and item.site):
+                self.use_sites()
 
     def _toggle_hash(self, key: str, value: bytes) -> None:
         digest = int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
@@ -580,6 +625,8 @@ class ClusterState:
         after = self.table.writers(partition)
         self._owned.subtract(before)
         self._owned.update(after)
+        if max(map(len, ownership.write_sets)) > self._config.n:
+            self.use_sites()
         if any(self.status(name) == OUT for name in (*before, *after)):
             self._members_stale = True
         self.changed_partitions[partition] = None
@@ -595,7 +642,10 @@ class ClusterState:
     # --- for gossip -------------------------------------------------------------------------------
 
     def item(self, key: str) -> Any:
-        """Return the item stored under a key, or None."""
+        """Return the item under a key as it is stored and sent, or None."""
+        return _fields(self._held(key))
+
+    def _held(self, key: str) -> Any:
         rest = key[2:]
         if key[0] == "r":
             ownership = self.table.ownerships[int(rest)]
@@ -631,7 +681,7 @@ class ClusterState:
             )
             keys = [f"{kind}/{partition}" for partition in partition_ids for kind in "rgc"]
             return [key for key in keys if self.item(key) is not None]
-        keys = [f"{kind}/{x}" for kind in "nwslkp" for x in sorted(self._named[kind])]
+        keys = [f"{kind}/{x}" for kind in "nwslkpf" for x in sorted(self._named[kind])]
         keys += [f"t/{number}" for number in sorted(self.tasks)]
         return [key for key in keys if bucket_of(key) == bucket]
 

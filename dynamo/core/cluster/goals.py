@@ -12,6 +12,8 @@ ownership tables are used:
 A replacement substitutes the new node's name for the old one before planning, so only the old
 node's replicas move if zone and weight match.
 
+Each site is planned separately, and a partition's list joins the results, oldest site first.
+
 Every decision also rebalances the primaries, once all nodes can reorder a partition's replicas.
 
 A task number is a round followed by BALLOT_BITS bits of the decision's hash. Two sides of a network
@@ -25,7 +27,7 @@ Invariants
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -34,11 +36,20 @@ import msgspec
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import ABORTED, IN, LEAVING, DesiredStatus
+from dynamo.core.cluster.items import (
+    ABORTED,
+    COUNTER_MAX,
+    IN,
+    LEAVING,
+    DesiredStatus,
+    ReplicationFactor,
+)
 from dynamo.core.cluster.membership_ops import MembershipOp, Refusal, statuses_after
 from dynamo.core.cluster.planner import Owners
 from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
+from dynamo.core.cluster.site_layout import factor_of, site_map
+from dynamo.core.quorum.sites import SiteMap
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -50,6 +61,13 @@ REPLAN = "replan"  # why this task was planned automatically
 REBALANCE = "rebalance"  # the operator requested only a rebalance
 
 
+class SitePlan(NamedTuple):
+    """The planner's input for one site."""
+
+    members: dict[str, tuple[str, int]]
+    n: int
+
+
 class Decision(NamedTuple):
     """A planned change that is ready to commit."""
 
@@ -59,12 +77,17 @@ class Decision(NamedTuple):
     before: list[Owners]  # current owners
     owners: list[Owners]  # target owners
     goals: dict[int, Owners]  # only for partitions whose goal changes
+    factors: dict[str, ReplicationFactor]  # only the changed ones
+    sites: SiteMap  # after the change
+    plans: dict[str, SitePlan]  # for the sites that keep replicas
 
     @property
     def partition_ids(self) -> list[int]:
         """The partitions that this change moves or gives another primary."""
         pairs = enumerate(zip(self.before, self.owners, strict=True))
-        return [partition for partition, (now, then) in pairs if not _matches(now, then)]
+        return [
+            partition for partition, (now, then) in pairs if not _matches(self.sites, now, then)
+        ]
 
     @property
     def moves(self) -> int:
@@ -73,9 +96,11 @@ class Decision(NamedTuple):
         return sum(name not in now for now, then in pairs for name in then)
 
 
-def _matches(owners: Owners, goal: Owners) -> bool:
-    """Whether two lists have the same replicas and the same primary."""
-    return owners[:1] == goal[:1] and {*owners} == {*goal}
+def _matches(sites: SiteMap, owners: Owners, goal: Owners) -> bool:
+    """Whether two lists have the same replicas, and the same primary in each site."""
+    if owners == goal:
+        return True
+    return {*owners} == {*goal} and sites.primaries(owners) == sites.primaries(goal)
 
 
 def current_owners(cluster: ClusterState) -> list[Owners]:
@@ -104,18 +129,26 @@ def members_with(
 def decide(cluster: ClusterState, config: Config, ops: Sequence[MembershipOp]) -> Decision:
     """Plan these operations. Raises `Refusal` if no member would remain."""
     renamed = {op.node: op.by for op in ops if op.by}
-    return _decide(cluster, config, statuses_after(ops, cluster), renamed, [v.entry for v in ops])
+    counts = {op.site: op.weight for op in ops if op.kind == "replicas"}
+    entries = [op.entry for op in ops]
+    return _decide(cluster, config, statuses_after(ops, cluster), counts, renamed, entries)
 
 
-def restore(cluster: ClusterState, config: Config, undone: dict[str, DesiredStatus]) -> Decision:
-    """Plan a return to these earlier desired statuses."""
-    return _decide(cluster, config, undone, {}, [])
+def restore(
+    cluster: ClusterState,
+    config: Config,
+    undone: dict[str, DesiredStatus],
+    counts: Mapping[str, int] | None = None,
+) -> Decision:
+    """Plan a return to these earlier desired statuses and replication factors."""
+    return _decide(cluster, config, undone, counts or {}, {}, [])
 
 
 def _decide(
     cluster: ClusterState,
     config: Config,
     changed: dict[str, DesiredStatus],
+    counts: Mapping[str, int],
     renamed: Mapping[str, str],
     entries: Sequence[tuple[str, ...]],
 ) -> Decision:
@@ -123,15 +156,24 @@ def _decide(
     if not members:
         raise Refusal("cannot remove the last member of the ring")
     now, old = current_owners(cluster), target_owners(cluster)
-    if not changed and planner.plan(old, members, config.n) == old:
+    statuses = {**cluster.desired_statuses, **changed}
+    staffed = {statuses[name].site or config.first_site for name in members}
+    factors = _factors(cluster, counts, staffed)
+    all_factors = {**cluster.factors, **factors}
+    sites = site_map(config, statuses, all_factors, in_use=True)
+    plans = _site_plans(config, sites, all_factors, members)
+    if not changed and _plan(old, sites, plans) == old:
         owners = old
     else:
         table = [tuple(renamed.get(name, name) for name in names) for names in now]
-        owners = planner.plan(table, members, config.n)
+        owners = _plan(table, sites, plans)
     releases = Releases(cluster)
     reorders = all(releases.level(name) >= REORDERING for name in (*members, *cluster.table.names))
     if reorders:
-        owners = primaries.assign(owners, members)
+        owners = _joined(
+            primaries.assign([sites.part(names, site) for names in owners], plan.members)
+            for site, plan in plans.items()
+        )
     goals: dict[int, Owners] = {}
     for partition, names in enumerate(owners):
         if not reorders and {*old[partition]} == {*names}:
@@ -142,14 +184,60 @@ def _decide(
     # every commit fail during rebalancing.
     basis = [
         old,
-        sorted(cluster.desired_statuses.items()),
-        sorted(changed.items()),
+        sorted((name, desired.fields) for name, desired in cluster.desired_statuses.items()),
+        sorted((name, desired.fields) for name, desired in changed.items()),
         list(entries),
         sorted(members.items()),
         config.n,
         *([REORDERING] if reorders else []),
+        *sorted((site, factor.n) for site, factor in all_factors.items()),
     ]
-    return Decision(_digest(basis), changed, members, now, owners, goals)
+    return Decision(_digest(basis), changed, members, now, owners, goals, factors, sites, plans)
+
+
+def _factors(
+    cluster: ClusterState, counts: Mapping[str, int], staffed: Collection[str]
+) -> dict[str, ReplicationFactor]:
+    """Return the items for new counts, and for sites whose first replicas are being planned."""
+    changed = {}
+    newest = max([0, *(x.added for x in cluster.factors.values() if x.added < COUNTER_MAX)])
+    for site in sorted({*counts, *staffed}) if counts or cluster.turn.has_sites else ():
+        held = cluster.factor(site)
+        factor = held._replace(n=counts.get(site, held.n))
+        owned = [bool(cluster.sites.part(names, site)) for names in current_owners(cluster)]
+        if factor.n and site in staffed and not all(owned):
+            is_new = not any(owned) and site not in cluster.sites.filling
+            factor = factor._replace(filled=0, added=newest + 1 if is_new else held.added)
+        if factor != held:
+            changed[site] = factor._replace(ver=held.ver + 1)
+    return changed
+
+
+def _site_plans(
+    config: Config,
+    sites: SiteMap,
+    factors: Mapping[str, ReplicationFactor],
+    members: Mapping[str, tuple[str, int]],
+) -> dict[str, SitePlan]:
+    plans = {
+        site: SitePlan({name: members[name] for name in names}, factor_of(config, factors, site).n)
+        for site, names in sites.split(list(members)).items()
+    }
+    oldest = next(iter(plans))
+    kept = {site: plan for site, plan in plans.items() if plan.n}
+    # Concurrent changes may have retired every site.
+    return kept or {oldest: plans[oldest]._replace(n=config.n)}
+
+
+def _plan(table: Sequence[Owners], sites: SiteMap, plans: Mapping[str, SitePlan]) -> list[Owners]:
+    return _joined(
+        planner.plan([sites.part(names, site) for names in table], plan.members, plan.n)
+        for site, plan in plans.items()
+    )
+
+
+def _joined(tables: Iterable[list[Owners]]) -> list[Owners]:
+    return [sum(parts, ()) for parts in zip(*tables, strict=True)]
 
 
 def _digest(what: Any, size: int = 8) -> str:
@@ -172,10 +260,13 @@ def task_id(number: int) -> str:
     return f"c{number >> BALLOT_BITS}-{number & (1 << BALLOT_BITS) - 1:04x}"
 
 
-def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str, str]:
-    """Return a task entry that identifies the membership for which it was planned."""
-    weights = [[name, weight] for name, (_, weight) in sorted(members.items())]
-    return PLANNED_FOR, _digest(weights), _digest([n, sorted(members.items())])
+def signature(cluster: ClusterState, n: int) -> tuple[str, str, str]:
+    """Return a task entry that identifies the membership and replication factors."""
+    members = cluster.target_members()
+    weights = [[name, weight] for name, (_, weight) in members.items()]
+    sites = [[name, site] for name in members if (site := cluster.desired_statuses[name].site)]
+    counts = [[site, factor.n] for site, factor in sorted(cluster.factors.items())]
+    return PLANNED_FOR, _digest(weights + sites + counts), _digest([n, list(members.items())])
 
 
 # --- concurrent changes -------------------------------------------------------------------------
@@ -184,8 +275,13 @@ def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str,
 def fits(cluster: ClusterState, config: Config) -> bool:
     """Return whether the planner would leave the target table unchanged."""
     members = cluster.target_members()
-    old = target_owners(cluster)
-    return bool(members) and planner.plan(old, members, config.n) == old
+    if not members:
+        return False
+    old, plans = (
+        target_owners(cluster),
+        _site_plans(config, cluster.sites, cluster.factors, members),
+    )
+    return _plan(old, cluster.sites, plans) == old
 
 
 def reconcile(cluster: ClusterState, config: Config) -> Decision | None:
@@ -200,7 +296,7 @@ def reconcile(cluster: ClusterState, config: Config) -> Decision | None:
     members = cluster.target_members()
     if not members or not cluster.tasks or fits(cluster, config):
         return None
-    _, weights, shape = signature(members, config.n)
+    _, weights, shape = signature(cluster, config.n)
     newest = cluster.tasks[max(cluster.tasks)]
     planned = next((entry[1:] for entry in newest.entries if entry[0] == PLANNED_FOR), ())
     if planned and planned[0] == weights and planned[1:] != (shape,):
@@ -250,7 +346,9 @@ def task_progress(cluster: ClusterState) -> dict[int, TaskProgress]:
 def is_at_goal(cluster: ClusterState, partition: int) -> bool:
     """Return whether a partition is stable on its target owners."""
     ownership, goal = cluster.table.ownerships[partition], cluster.goals[partition]
-    return not ownership.next and (not goal.ver or _matches(ownership.current, goal.owners))
+    if ownership.next or not goal.ver:
+        return not ownership.next
+    return _matches(cluster.sites, ownership.current, goal.owners)
 
 
 def leaving_nodes(cluster: ClusterState, number: int) -> list[str]:

@@ -15,9 +15,9 @@ thus spreads in a few hops, and the periodic rounds catch what the pushes miss.
 A node without cluster state sends BUCKETS to every known peer and has the state after one round
 trip. Every node also does this at startup, to learn the latest boot that its peers have seen of it.
 
-Validation: frames carry the cluster tag, every gossip message carries the ring settings (the
-field `promise`: n, r, w, partitions), and items are checked individually (G3). From a node that has
-left or was removed, only the address is accepted, so that it can be notified.
+Validation: frames carry the cluster tag, every gossip message carries the ring settings (the field
+`promise`, see `fixed_settings`), and items are checked individually (G3). From a node that has left
+or was removed, only the address is accepted, so that it can be notified.
 
 Steps of ITEMS
     NEWS   unsolicited, or not to be continued
@@ -102,7 +102,7 @@ class Gossip:
         own = f"{self._cluster.me.host}:{self._cluster.me.peer_port}"
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds) if seed != own]
         self._discovers = False
-        self._settings = list(fixed_settings.effective(context.config).values())
+        self._settings = fixed_settings.shared(context.config)
         self.rounds = 0
         self.now_ms = 0
         self._due_ms = 0
@@ -369,10 +369,11 @@ class Gossip:
             self._refuse_settings(sender, peer, settings)
             self._send_settings(sender, items)
             return False
-        if level < GROUPS and self._cluster.turn.grouped:
+        if level < (required := self.releases.required()):
             if peer.run_id != run_id:  # once per run of the sender
                 peer.run_id = run_id
-                self._cluster.events.append(("too old for groups", sender))
+                feature = "groups" if required == GROUPS else "sites"
+                self._cluster.events.append((f"too old for {feature}", sender))
             self._detector.lock_out(sender, self.now_ms)
             return False
         peer.settings = []
@@ -397,19 +398,20 @@ class Gossip:
         peer.refused_ms = self.now_ms
         if peer.settings != settings:
             peer.settings = settings[:8]
-            names = fixed_settings.NAMES
-            here = ", ".join(f"{k}={v}" for k, v in zip(names, self._settings, strict=True))
-            there = ", ".join(f"{k}={v!r}"[:40] for k, v in zip(names, settings, strict=False))
+            here, there = [
+                ", ".join(f"{k}={v!r}"[:50] for k, v in fixed_settings.by_name(values).items())
+                for values in (self._settings, settings)
+            ]
             self._cluster.events.append(
                 ("another ring: settings differ", sender, f"there {there}", f"here {here}")
             )
 
-    def refused_settings(self, now_ms: int) -> dict[str, dict[str, int]]:
+    def refused_settings(self, now_ms: int) -> dict[str, dict[str, Any]]:
         """Return the settings of each node that was recently rejected because of them."""
         return {
-            name: dict(zip(fixed_settings.NAMES, peer.settings, strict=True))
+            name: fixed_settings.by_name(peer.settings)
             for name, peer in self._peer_records.items()
-            if [type(value) for value in peer.settings] == [int] * len(fixed_settings.NAMES)
+            if list(map(type, peer.settings)) in ([int] * 4, [int] * 4 + [str])
             and now_ms - peer.refused_ms < REFUSED_MS
         }
 

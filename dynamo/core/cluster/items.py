@@ -2,7 +2,7 @@
 
     key        type             content                                        ordered by
     n/NAME     NodeRecord       identity and address; written by the node      incarnation
-    w/NAME     DesiredStatus    membership status; written by operators        generation, gone, ver
+    w/NAME     DesiredStatus    membership and site; written by operators      generation, gone, ver
     s/NAME     Staged           an uncommitted change to the node              ver
     l/NAME     Boot             latest boot (`rollback`); written by the node  number
     t/NUMBER   Task             a committed change                             state
@@ -11,6 +11,7 @@
     c/NUMBER   CollectionMark   the latest tombstone collection                number
     k/NAME     AccessKeyRecord  an access key and its grants                   ver, revoked
     p/HEX      Properties       bucket properties                              ver
+    f/SITE     ReplicationFactor  the number of replicas in a site             ver
 
 Bucket names are arbitrary bytes, so they are hex-encoded. `paxos` stores its state next to the
 items, under the prefix b/.
@@ -26,6 +27,7 @@ from typing import Any, NamedTuple
 
 import mmh3
 
+from dynamo.core.base.config import check_site_name
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.messages import ALL
 from dynamo.core.cluster import ring
@@ -45,6 +47,7 @@ NODES_MAX = 4_096  # node names in any state
 TASKS_MAX = 32  # the latest ones are kept
 TASK_BYTES_MAX = 256 << 10  # enough for a change that involves NODES_MAX nodes
 ARGS_MAX = 8
+REPLICAS_MAX = 255  # of a partition, in all sites together
 
 PARTITIONS_PER_BUCKET = 32
 OTHERS = 1 << 16  # gossip buckets from here on hold the items that are not per partition
@@ -90,6 +93,17 @@ class DesiredStatus(NamedTuple):
     status: int
     weight: int
     flags: int
+    site: str = ""  # "" for the first site
+
+    @property
+    def fields(self) -> tuple[Any, ...]:
+        """The fields to store and send. In the first site, they are those of earlier releases."""
+        return self if self.site else self[:4]
+
+    @property
+    def is_force_removed(self) -> bool:
+        """Whether the node was removed by force, abandoning its replicas."""
+        return self.status == REMOVED and bool(self.flags & FORCED)
 
     @property
     def generation(self) -> int:
@@ -98,13 +112,21 @@ class DesiredStatus(NamedTuple):
 
     def changed(self, status: int, weight: int, flags: int = 0) -> DesiredStatus:
         """Return the next version for the same holder of the name."""
-        return DesiredStatus(
-            self.ver + 1, status, weight, self.generation << GENERATION_SHIFT | flags
-        )
+        flags |= self.generation << GENERATION_SHIFT
+        return DesiredStatus(self.ver + 1, status, weight, flags, self.site)
 
     def reused(self) -> DesiredStatus:
         """Return the first version for a new holder of the name."""
         return DesiredStatus(self.ver + 1, OUT, 1, (self.generation + 1) << GENERATION_SHIFT)
+
+
+class ReplicationFactor(NamedTuple):
+    """The number of replicas that a site keeps of each partition."""
+
+    ver: int
+    n: int
+    added: int  # orders the sites by age
+    filled: int  # 1: it has had all its replicas since it was added
 
 
 class Staged(NamedTuple):
@@ -134,7 +156,7 @@ class Task(NamedTuple):
     state: int
     started_wall_ms: int
     entries: tuple[tuple[str, ...], ...]
-    before: tuple[tuple[Any, ...], ...]  # (name, status, weight) of each node that it changed
+    before: tuple[tuple[Any, ...], ...]  # (name, status, weight or count) of what it changed
 
 
 class Goal(NamedTuple):
@@ -213,7 +235,7 @@ def _text(value: Any, most: int = 256) -> str:
 
 def _names(value: Any) -> tuple[str, ...]:
     names = tuple(value)
-    if len(names) > 255 or len(dict.fromkeys(names)) != len(names):
+    if len(names) > REPLICAS_MAX or len(dict.fromkeys(names)) != len(names):
         raise ValueError(value)
     if not all(type(name) is str and NAME.fullmatch(name) for name in names):
         raise ValueError(value)
@@ -227,9 +249,17 @@ def _record(item: Item) -> NodeRecord:
 
 
 def _desired_status(item: Item) -> DesiredStatus:
-    ver, status, weight, flags = item
+    ver, status, weight, flags, site = DesiredStatus(*item)
+    site = "" if site == "" else check_site_name(site)
     return DesiredStatus(
-        _int(ver, 1), _int(status, OUT, REMOVED), _int(weight, 1, 1 << 20), _int(flags)
+        _int(ver, 1), _int(status, OUT, REMOVED), _int(weight, 1, 1 << 20), _int(flags), site
+    )
+
+
+def _factor(item: Item) -> ReplicationFactor:
+    ver, n, added, filled = item
+    return ReplicationFactor(
+        _int(ver, 1), _int(n, 0, REPLICAS_MAX), _int(added), _int(filled, 0, 1)
     )
 
 
@@ -343,6 +373,7 @@ KINDS: dict[str, ItemKind] = {
     # If both sides of a network partition change a key, a revocation wins.
     "k": ItemKind(AccessKeyRecord, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
     "p": ItemKind(Properties, _properties, lambda x: x, lambda x: x.ver),
+    "f": ItemKind(ReplicationFactor, _factor, lambda x: x, lambda x: x.ver),
     "g": ItemKind(
         Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, per_partition=True
     ),

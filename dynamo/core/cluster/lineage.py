@@ -8,6 +8,7 @@ an ORIGIN message:
                 the sender has heard from a ring
     generation  how often the sender's name had been reused when its disk became a member; FRESH if
                 the disk has never been one
+    sites       whether the ring uses sites, which a node must know before it counts any replicas
 
 ORIGIN is omitted if it equals `PLAIN`, which is also what it means for earlier releases.
 
@@ -92,6 +93,8 @@ class Lineage:
 
     def stamp(self, messages: list[Message]) -> list[Message]:
         """Return the contents of an outgoing frame."""
+        if self._cluster.turn.has_sites:
+            return [m.Origin(self.origin.ring, self.origin.generation, 1), *messages]
         return self._header + messages if self._header else messages
 
     def admit(self, sender: str, messages: list[Message], now_ms: int) -> list[Message]:
@@ -107,6 +110,8 @@ class Lineage:
             elif not same_ring(self.origin.ring, theirs.ring):
                 self._reject_foreign(sender, now_ms)
                 return []
+        if theirs.sites:
+            cluster.use_sites()
         known = cluster.generation(sender)
         if theirs.generation == known:
             return messages

@@ -1,10 +1,11 @@
 """Membership operations and their validation.
 
-    join N [weight]          make N a member, or cancel its leave
+    join N [weight, site]    make N a member, or cancel its leave
     leave N                  a running member hands off its partitions and leaves permanently
     remove N [force,discard] remove an unreachable node permanently
     replace N by M [weight]  M takes over exactly the partitions of N, which leaves or is removed
     reweight N weight        change a member's share of the ring
+    replicas [site] count    change a site's replication factor; 0 retires the site
 
 `leave` and `remove` are separate because a running node can hand off its data, while the replicas
 of an unreachable one must be rebuilt from other nodes. Each is rejected where the other applies.
@@ -12,7 +13,8 @@ of an unreachable one must be rebuilt from other nodes. Each is rejected where t
 A departed name can be given to a node with an empty disk once it owns nothing (see `reuse_name`).
 
 An operation is stored in `Staged.args`, and after its commit in `Task.entries`, as four strings:
-by, weight, flags, dead.
+by, weight, flags, dead. A fifth is the site, if there is one. For `replicas`, the weight is the
+count, and the node is a name that is derived from the site.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from dynamo.core.base import reports
+from dynamo.core.base.config import SITE_NAME, check_site_name
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.items import (
@@ -33,12 +36,14 @@ from dynamo.core.cluster.items import (
     NODES_MAX,
     OUT,
     REMOVED,
+    REPLICAS_MAX,
     DesiredStatus,
 )
-from dynamo.core.cluster.releases import GROUPS, SINCE, Releases
+from dynamo.core.cluster.releases import GROUPS, SINCE, SITES, Releases
 
 NAME_REUSE = 2  # the feature level that it needs
-OP_KINDS = ("join", "leave", "remove", "replace", "reweight")
+OP_KINDS = ("join", "leave", "remove", "replace", "reweight", "replicas")
+SITE_PREFIX = "replicas."  # followed by a site, this is the node of a `replicas` operation
 WEIGHT_MAX = 1 << 20
 NAMES_SHOWN = 6
 
@@ -63,11 +68,13 @@ class MembershipOp(NamedTuple):
     weight: int = 0  # join, replace, reweight
     flags: int = 0  # remove, replace: FORCED, DISCARD
     unreachable: bool = False  # replace: `node` is unreachable, so it is removed
+    site: str = ""  # join, unless it is the first site; replicas
 
     @property
     def parts(self) -> tuple[str, ...]:
         """Return the arguments in their staged form."""
-        return self.by, str(self.weight), str(self.flags), "dead" if self.unreachable else ""
+        parts = self.by, str(self.weight), str(self.flags), "dead" if self.unreachable else ""
+        return (*parts, self.site) if self.site else parts
 
     @property
     def entry(self) -> tuple[str, ...]:
@@ -79,7 +86,11 @@ class MembershipOp(NamedTuple):
         report: reports.StagedChange = {"verb": self.kind, "node": self.node}
         if self.by:
             report["by"] = self.by
-        if self.weight:
+        if self.site:
+            report["site"] = self.site
+        if self.kind == "replicas":
+            report["replicas"] = self.weight
+        elif self.weight:
             report["weight"] = self.weight
         if self.kind in ("remove", "replace"):
             report["force"] = bool(self.flags & FORCED)
@@ -90,12 +101,16 @@ class MembershipOp(NamedTuple):
         """Map each affected node to "join", "leave", "remove" or "reweight"."""
         if self.kind == "replace":
             return {self.by: "join", self.node: "remove" if self.unreachable else "leave"}
-        return {self.node: self.kind}
+        return {} if self.kind == "replicas" else {self.node: self.kind}
 
     def describe(self) -> str:
         """Describe the operation. Released CLIs parse the words "joins", "takes" and "leaves"."""
         if self.kind == "join":
-            return f"{self.node} joins with weight {self.weight}"
+            site = f" the site {self.site}" if self.site else ""
+            return f"{self.node} joins{site} with weight {self.weight}"
+        if self.kind == "replicas":
+            change = f"gets replication factor {self.weight}" if self.weight else "is retired"
+            return f"the site {self.site} {change}"
         if self.kind == "leave":
             return f"{self.node} leaves"
         if self.kind == "remove":
@@ -115,14 +130,17 @@ def _describe_flags(flags: int) -> str:
 def parse_op(kind: str, node: str, args: Iterable[str]) -> MembershipOp | None:
     """Parse a staged or committed operation. Return None if it is invalid."""
     try:
-        by, weight, flags, unreachable = args
+        by, weight, flags, unreachable, *site = args
         if kind not in OP_KINDS or not weight.isdecimal() or not flags.isdecimal():
             return None
-        op = MembershipOp(
-            kind, node, by, int(weight), int(flags) & (FORCED | DISCARD), bool(unreachable)
-        )
+        flag_bits = int(flags) & (FORCED | DISCARD)
+        op = MembershipOp(kind, node, by, int(weight), flag_bits, bool(unreachable), *site[:1])
     except ValueError:
         return None
+    if (op.site or kind == "replicas") and not SITE_NAME.fullmatch(op.site):
+        return None
+    if kind == "replicas":
+        return op if op.weight <= REPLICAS_MAX else None
     weighs = kind in ("join", "replace", "reweight")
     if weighs and not 1 <= op.weight <= WEIGHT_MAX:
         return None
@@ -134,8 +152,73 @@ def op_of(entry: tuple[str, ...]) -> MembershipOp | None:
     return parse_op(entry[0], entry[1], entry[2:]) if len(entry) > 2 else None
 
 
+def requested_ops(
+    body: dict[str, Any], cluster: ClusterState, state: PeerState
+) -> list[MembershipOp]:
+    """Parse the operations in a staging request. Raises `Refusal`."""
+    kind, site = body.get("verb"), body.get("site")
+    try:
+        site = "" if site in (None, "") else check_site_name(site)
+    except ValueError as error:
+        raise Refusal(str(error)) from None
+    if kind == "replicas":
+        return [_replicas_op(site or _only_site(cluster, "SITE=COUNT"), body.get("replicas"))]
+    if kind == "remove" and site:
+        return _site_removal(site, body, cluster, state)
+    op = requested_op(body, cluster, state)
+    if kind != "join":
+        if site:
+            raise Refusal(f"{kind} does not take a site")
+        return [op]
+    if not site:
+        is_member = cluster.is_member(op.node) and op.node in cluster.desired_statuses
+        site = cluster.sites.of(op.node) if is_member else _only_site(cluster, "--site")
+    return [op._replace(site="" if site == cluster.sites.first else site)]
+
+
+def _only_site(cluster: ClusterState, syntax: str) -> str:
+    """Return the ring's site, for a request that names none."""
+    names = [site.name for site in cluster.site_list() if site.nodes]
+    if len(names) > 1:
+        raise Refusal(f"this ring has the sites {', '.join(names)}: name one with {syntax}")
+    return names[0] if names else cluster.sites.first
+
+
+def _replicas_op(site: str, count: Any) -> MembershipOp:
+    if type(count) is not int or not 0 <= count <= REPLICAS_MAX:
+        raise Refusal(
+            f"a replication factor must be a whole number from 1 to {REPLICAS_MAX}, or 0 to "
+            f"retire a site, not {count!r:.40}"
+        )
+    return MembershipOp("replicas", SITE_PREFIX + site, weight=count, site=site)
+
+
+def _site_removal(
+    site: str, body: dict[str, Any], cluster: ClusterState, state: PeerState
+) -> list[MembershipOp]:
+    """Return the operations that remove every node of a site by force, and retire it."""
+    known = [other.name for other in cluster.site_list()]
+    if site not in known:
+        raise Refusal(f"unknown site {site!r}; the sites are {', '.join(known)}")
+    if body.get("node"):
+        raise Refusal("name either a node or a site to remove")
+    if not body.get("force"):
+        raise Refusal(
+            f"removing the site {site} abandons its replicas and its unsent writes, so it needs "
+            "--force. If the site is running, retire it instead",
+            f"dynamo cluster replicas {site}=0",
+        )
+    names = cluster.sites.part(sorted(cluster.desired_statuses), site)
+    ops = [
+        requested_op({**body, "node": name}, cluster, state)
+        for name in names
+        if cluster.status(name) != LEFT and not cluster.is_force_removed(name)
+    ]
+    return ops + [_replicas_op(site, 0)] * bool(cluster.factor(site).n)
+
+
 def requested_op(body: dict[str, Any], cluster: ClusterState, state: PeerState) -> MembershipOp:
-    """Parse the operation in a staging request. Raises `Refusal`."""
+    """Parse an operation on one node. Raises `Refusal`."""
     kind, node, by = (body.get(field) or "" for field in ("verb", "node", "by"))
     weight = body.get("weight")
     if kind not in OP_KINDS:
@@ -174,7 +257,8 @@ def _known(cluster: ClusterState) -> dict[str, None]:
 
 def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = None) -> None:
     """Raise `Refusal` if the operation is invalid now. With `state`, also check liveness."""
-    _check_known(op.node, cluster)
+    if op.kind != "replicas":
+        _check_known(op.node, cluster)
     _CHECKS[op.kind](op, cluster)
     if state is not None:
         _check_state(op, state)
@@ -209,6 +293,22 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
         raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
     if cluster.turn.grouped and Releases(cluster).level(name) < GROUPS:
         raise Refusal(f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join")
+    if cluster.turn.has_sites and Releases(cluster).level(name) < SITES:
+        raise Refusal(f"{name} needs {SINCE[SITES]} or later to join this ring")
+
+
+def check_sites_supported(cluster: ClusterState, joining: Iterable[str] = ()) -> None:
+    """Raise `Refusal` unless every member, and every joining node, supports sites."""
+    if cluster.turn.has_sites:
+        return
+    releases, what = Releases(cluster), "using sites or changing the replication factor"
+    if why := releases.why_unsupported(SITES, what, joining):
+        raise Refusal(why)
+    if unknown := releases.unreported(joining):
+        raise Refusal(
+            f"{what} needs {SINCE[SITES]} or later on every node, and {cluster.name} does not know "
+            f"the version of {', '.join(unknown)}: start or remove any that are down"
+        )
 
 
 def reuse_name(name: str, cluster: ClusterState) -> None:
@@ -233,6 +333,23 @@ def _check_join(op: MembershipOp, cluster: ClusterState) -> None:
     _check_newcomer(op.node, cluster)
     if cluster.status(op.node) == IN:
         raise Refusal(f"{op.node} is already a member", f"dynamo cluster reweight {op.node}")
+    _check_site_unchanged(op.node, op.site or cluster.sites.first, cluster)
+
+
+def _check_site_unchanged(name: str, site: str, cluster: ClusterState) -> None:
+    """Refuse to move a node with replicas to another site, where they would count as its own."""
+    has_replicas = cluster.is_member(name) or any(name in goal.owners for goal in cluster.goals)
+    if has_replicas and name in cluster.desired_statuses and cluster.sites.of(name) != site:
+        raise Refusal(f"{name} is in the site {cluster.sites.of(name)}, and cannot move to {site}")
+
+
+def _check_replicas(op: MembershipOp, cluster: ClusterState) -> None:
+    if op.node in cluster.records:
+        raise Refusal(f"the node name {op.node} is reserved for changes of the site {op.site}")
+    if op.site not in cluster.sites.order and not op.weight:
+        raise Refusal(f"unknown site {op.site!r}", "dynamo status")
+    if cluster.factor(op.site).n == op.weight:
+        raise Refusal(f"the replication factor of the site {op.site} is already {op.weight}")
 
 
 def _check_leave(op: MembershipOp, cluster: ClusterState) -> None:
@@ -270,6 +387,7 @@ def _check_replace(op: MembershipOp, cluster: ClusterState) -> None:
         )
     if cluster.status(node) in (LEFT, REMOVED):
         raise Refusal(f"{node} is no longer in the ring", f"dynamo cluster join {by}")
+    _check_site_unchanged(by, cluster.sites.of(node), cluster)
 
 
 def _check_reweight(op: MembershipOp, cluster: ClusterState) -> None:
@@ -283,6 +401,7 @@ _CHECKS = {
     "remove": _check_remove,
     "replace": _check_replace,
     "reweight": _check_reweight,
+    "replicas": _check_replicas,
 }
 
 
@@ -386,6 +505,9 @@ def statuses_after(ops: Iterable[MembershipOp], cluster: ClusterState) -> dict[s
             statuses[name] = held.changed(
                 held.status if status is None else status, weight or held.weight, flags
             )
+            if status == IN:  # a replacement inherits the site
+                site = cluster.desired_statuses[op.node].site if op.by else op.site
+                statuses[name] = statuses[name]._replace(site=site)
     return statuses
 
 
@@ -400,4 +522,4 @@ def _effects(op: MembershipOp) -> list[tuple[str, int | None, int, int]]:
     if op.kind == "replace":
         status = REMOVED if op.unreachable else LEAVING
         return [(op.node, status, 0, op.flags), (op.by, IN, op.weight, 0)]
-    return [(op.node, None, op.weight, 0)]
+    return [(op.node, None, op.weight, 0)] if op.kind == "reweight" else []

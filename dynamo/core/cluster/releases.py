@@ -10,11 +10,14 @@ the feature until every member supports it. For example:
 
 Every gossip message therefore ends with the sender's feature LEVEL. The first release sends none,
 which means 0. Levels are persisted across restarts. A node that has never been seen is assumed to
-be as new as this one, so that writes do not wait for a node that is down. Groups are stricter:
-every member must have reported its level, and once they are in use, older nodes are locked out.
+be as new as this one, so that writes do not wait for a node that is down. Groups and sites are
+stricter: every member must have reported its level, and once they are in use, older nodes are
+locked out.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 import msgspec
 
@@ -27,14 +30,15 @@ from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
 # `SINCE` maps each level to its first release.
-LEVEL = 3
-SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0")
+LEVEL = 4
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0")
 
 CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
 GROUPS = 2  # keys can be in ordered groups
 RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node relays
 RESPONSE_DETAILS = 3  # a forwarding node passes on the response fields of DEGRADE and RESERVE
+SITES = 4  # the ring can have several sites, and change its replication factor
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255
@@ -64,23 +68,25 @@ class Releases:
         """Return a node's last reported level, or this node's level if it never reported one."""
         return self._levels.get(name, LEVEL)
 
-    def behind(self, level: int) -> list[str]:
-        """Return the members that do not support `level`."""
-        known, cluster = self._levels, self._cluster
-        return sorted(
-            [x for x in cluster.member_names if known.get(x, LEVEL) < level and x != cluster.name]
-        )
+    def required(self) -> int:
+        """Return the level below which nodes are locked out."""
+        turn = self._cluster.turn
+        return SITES if turn.has_sites else GROUPS if turn.grouped else 0
 
-    def unreported(self) -> list[str]:
-        """Return the other members that have never reported their level to this node."""
-        cluster = self._cluster
-        return sorted(
-            [x for x in cluster.member_names if x not in self._levels and x != cluster.name]
-        )
+    def _others(self, joining: Iterable[str]) -> list[str]:
+        return sorted(self._cluster.member_names.union(joining) - {self._cluster.name})
 
-    def why_unsupported(self, level: int, what: str) -> str:
+    def behind(self, level: int, joining: Iterable[str] = ()) -> list[str]:
+        """Return the members and joining nodes that do not support `level`."""
+        return [name for name in self._others(joining) if self.level(name) < level]
+
+    def unreported(self, joining: Iterable[str] = ()) -> list[str]:
+        """Return the members and joining nodes that have never reported their level here."""
+        return [name for name in self._others(joining) if name not in self._levels]
+
+    def why_unsupported(self, level: int, what: str, joining: Iterable[str] = ()) -> str:
         """Return a sentence that says why the ring does not support `what` yet, or ""."""
-        behind = self.behind(level)
+        behind = self.behind(level, joining)
         if not behind:
             return ""
         *others, last = behind

@@ -47,7 +47,7 @@ def detach(
         if name != me:  # each node writes its own record
             record = NodeRecord(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
-        changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0))
+        changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0).fields)
     return changes
 
 

@@ -158,4 +158,4 @@ class Dispatch:
         if why:
             raise Rejected(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
-        return with_defaults(properties, request, len(self._table.ownerships[partition].current))
+        return with_defaults(properties, request, len(self._table.local(partition).write_sets[0]))

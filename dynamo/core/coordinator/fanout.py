@@ -11,6 +11,9 @@
 
 The wait for a distant node is extended by its round trip, so that a slow link creates no hints.
 
+The replicas of other sites get the same message, but count only for a put with `sites`. Their hints
+stay on the coordinator, which leaves the fallback nodes to the local replicas.
+
 The response omits values only if the new value has no siblings (D4). Otherwise it lists all
 siblings and adds a second context, covering only this put and what it replaced, for clients that
 keep writing without reading. For example, A puts 1, B blindly puts 2, and A puts 3 over {a:1},
@@ -86,7 +89,7 @@ class Fanout:
 
     def begin(self, op: PutOperation) -> None:
         """Start replicating a put that was just stored locally."""
-        op.stage = self
+        op.stage, op.stored_ms, op.has_row = self, self._turn.now_ms, op.is_owner
         self.replicate(op)
         self.progress(op)
 
@@ -176,7 +179,9 @@ class Fanout:
             if n not in contacted and n not in op.owners
         ]
         for hint_target in self.by_fallback_priority(op, hint_targets):
-            if nodes:
+            if hint_target in op.local.remote:
+                self._store_remote_hint(op, hint_target)
+            elif nodes:
                 self.send(op, nodes.pop(0), hint_target, optional)
             elif op.is_owner and hint_target in op.outstanding:
                 # No fallback node is left, so store a hint that refers to the local row. It is on
@@ -184,6 +189,13 @@ class Fanout:
                 self.copy.store_own_hint(op, hint_target)
                 del op.outstanding[hint_target]
         self._finish(op)
+
+    def _store_remote_hint(self, op: PutOperation, hint_target: str) -> None:
+        """Store a hint for a replica in another site. A put without a row already is a hint."""
+        if hint_target in op.outstanding:
+            del op.outstanding[hint_target]
+            if op.is_owner or op.has_row:
+                self.copy.store_own_hint(op, hint_target)
 
     @staticmethod
     def by_fallback_priority(op: PutOperation, hint_targets: list[str]) -> list[str]:
@@ -204,7 +216,7 @@ class Fanout:
         """
         self._stats["puts_retargeted"] += 1
         self._operations.close(op)
-        op.target_replicas(self._routing, self._config.w)
+        op.target_replicas(self._routing)
         owners = op.owners
         op.acked_by = {owner: node for owner, node in op.acked_by.items() if owner in owners}
         op.fallbacks = [
@@ -237,7 +249,7 @@ class Fanout:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
             self.send_hints(op, overdue)
-        if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.waiting)):
+        if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.awaited)):
             self._respond(op)
             self._finish(op)
         return min(
@@ -246,7 +258,9 @@ class Fanout:
         )
 
     def on_deadline(self, op: PutOperation) -> None:
-        """Do nothing, because only the operation table refers to the put."""
+        """Store hints for the other sites, whose round trip may exceed the client's timeout."""
+        for hint_target in op.local.remote:
+            self._store_remote_hint(op, hint_target)
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -316,7 +330,7 @@ class Fanout:
             return True
         # Use a new request number, so that acknowledgements of the first object do not count.
         self._operations.close(op)
-        op.target_replicas(self._routing, self._config.w)
+        op.target_replicas(self._routing)
         replica.ids.revive(op.value[dvv.PUT_ID])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECKSUM_BYTES:]))
         try:
@@ -356,7 +370,7 @@ class Fanout:
 
     def _finish(self, op: PutOperation) -> None:
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
-        if op.may_degrade and not op.waiting and not op.refused_hints and op.can_degrade:
+        if op.may_degrade and not op.awaited and not op.refused_hints and op.can_degrade:
             self._respond(op)
         if not op.outstanding and op.done:
             self._operations.close(op)

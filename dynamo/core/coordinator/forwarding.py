@@ -34,9 +34,8 @@ from dynamo.core.coordinator.routing import Routing
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
-def replicas_before(name: str, ownership: Ownership) -> tuple[str, ...]:
+def replicas_before(name: str, readers: tuple[str, ...]) -> tuple[str, ...]:
     """The replicas that clients prefer to this node."""
-    readers = ownership.readers
     return readers[: readers.index(name)] if name in readers else readers
 
 
@@ -103,13 +102,12 @@ class ForwardOperation(Operation):
 
     def _target_replicas(self) -> None:
         # Replicas that serve reads come first. A put can also go to one that only receives writes.
-        ownership = self.ownership
-        self.owners = ownership.readers
-        if self.is_put and ownership.next:
-            writers = self._table.writers(self.partition)
-            self.owners += tuple(name for name in writers if name not in self.owners)
+        local = self._table.local(self.partition)
+        self.owners = local.readers
+        if self.is_put and self.ownership.next:
+            self.owners += tuple(name for name in local.writers if name not in self.owners)
         if self._request.flags & m.EDIT:
-            self.owners = replicas_before(self._me, ownership)
+            self.owners = replicas_before(self._me, local.readers)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])
@@ -152,7 +150,9 @@ class ForwardOperation(Operation):
             wait_ms = self._operations.wait_per_node_ms(self, max_ms, shares)
             # The replica makes a round trip of its own, estimated from this node's links.
             round_trip_ms = self._detector.round_trip_ms
-            both_ms = round_trip_ms([owner]) + round_trip_ms(self.owners)
+            local = self._table.local(self.partition)
+            awaited = local.targets if request.sites not in (0, 1) else self.owners
+            both_ms = round_trip_ms([owner]) + round_trip_ms(awaited)
             due_ms = self.due_ms(now_ms, wait_ms, both_ms if self._is_up(owner) else 0)
             if not self.open:
                 self._operations.add(self, due_ms)

@@ -152,7 +152,7 @@ class CrdtPacer:
     def _is_redundant(self, client: Client, request: m.Put, partition: int) -> bool:
         if not request.attempt or isinstance(client, tuple):  # a first try, or forwarded by a node
             return False
-        owners = self._table.owners(partition)
+        owners = self._table.local(partition).readers
         if self._me not in owners:
             return False
         return any(self._detector.state(name) is UP for name in owners[: owners.index(self._me)])

@@ -94,9 +94,7 @@ class Ranges:
                 raise Rejected(m.INVALID, "a range needs a group and a limit of 1 or more")
             self._dispatch.check_load()
             self._dispatch.check_groups()
-            if not ownership.ver:
-                raise self._routing.unknown_ownership()
-            check_levels(ownership, r=request.r)
+            check_levels(self._routing.local(op.partition), r=request.r)
         except Rejected as refusal:
             self._cluster.stats["refused"] += 1
             self.fail(op, refusal)
@@ -107,12 +105,13 @@ class Ranges:
         """Ask the current replicas, under a new request number so that earlier pages are void."""
         self._operations.close(op)
         op.ownership = self._table.ownerships[op.partition]
-        op.owners = op.ownership.readers
+        local = self._table.local(op.partition)
+        op.owners = local.readers
         wanted = op.request.r or properties_of(self._cluster.properties, op.key).r
-        op.r = resolve_level(wanted, self._config.r, len(op.owners))
+        op.r = resolve_level(wanted, local.default_r, len(op.owners))
         op.acked, op.pages, op.waiting, op.retry_at_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
-        reachable += self._routing.detector.in_order(self._table.others(op.partition, self._me))
+        reachable += self._routing.detector.in_order(local.others)
         if len(reachable) < op.r:
             self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
             return

@@ -22,6 +22,8 @@ If the replicas differ and the merge has siblings, repair runs before the respon
 returns are merged too. Another replica may know that a sibling is a duplicate of a superseded put
 (D5), which would otherwise appear as a false conflict.
 
+Only the replicas of the local site are read, unless the request has `sites` (see `site_read`).
+
 A degraded read (see `requests`) returns the values of any node that responded, but it reports that
 a key is missing only if a synced replica did (R4).
 
@@ -30,6 +32,7 @@ Sources: Dynamo §4.5, §4.7 (read repair); CASSANDRA-14293 (hedge at min(p99, c
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -55,8 +58,9 @@ from dynamo.core.coordinator.requests import (
     response_values,
     unavailable,
 )
-from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.routing import Routing, SiteLevel
 from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.site_read import SiteRead
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.replica import Replica
@@ -81,11 +85,13 @@ class GetOperation(Operation):
         "pr",
         "r",
         "reads",
+        "remote_rows",
         "repair_due_ms",
         "repairing",
         "responses",
         "result",
         "retry_interval_ms",
+        "site_level",
         "started_ms",
         "untried",
     )
@@ -102,6 +108,8 @@ class GetOperation(Operation):
         self.checksum = b""  # its checksum, or b"" if there is none
         self.responses: dict[str, bytes] = {}
         self.untried: list[str] = []  # the nodes to ask next, best first
+        self.site_level: SiteLevel | None = None  # if it must read other sites
+        self.remote_rows: dict[str, bytes] | None = None  # their objects, by replica
         self.hedged = False
         self.retry_interval_ms = 1  # how long to wait before asking all nodes again
         self.repairing = False  # the response waits for read repair
@@ -171,33 +179,30 @@ class Reads:
         storage_key = ring.storage_key(key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
         ownership = self._table.ownerships[partition]
-        if not ownership.ver:
-            raise self._routing.unknown_ownership()
+        local = self._routing.local(partition)
         if flags & DIRECT:
             if not forwarded and self._serving.serve_direct_read(client, request, storage_key):
                 return
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
-        owners = self._table.owners(partition)
+        owners = local.readers
         op = GetOperation(
             client, request.req, key, storage_key, ownership, owners, deadline_ms, flags, 0
         )
         op.reads = self
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
-            check_levels(ownership, r=r, pr=pr)
+            check_levels(local, r=r, pr=pr)
         op.levels = (r, pr)
-        if flags & m.DEGRADE:
+        if request.sites not in (0, 1):
+            op.site_level = SiteLevel(request.sites, r, pr, self._config.r)
+            self._routing.check_sites(op.site_level, [ownership.readers])
+        elif flags & m.DEGRADE:
             op.allow_degrading(r)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         self._target_replicas(op)
-        if flags & m.NO_HINTS and (forwarded or self._me in owners):
-            check = HintCheck(op, self._operations, self.replies, lambda: self._restart(op))
-            check.start(self._routing)
-        elif forwarded or self._me in owners:
-            self._coordinate(op)
-        else:
+        if not forwarded and self._me not in owners:
             self._forwarding.forward(
                 client,
                 request,
@@ -206,12 +211,34 @@ class Reads:
                 ownership,
                 lambda attempt: self._coordinate_as_fallback(op),
             )
+        elif flags & m.NO_HINTS:
+            check = HintCheck(op, self._operations, self.replies, partial(self._read_sites, op))
+            check.start(self._routing)
+        elif op.site_level is not None:
+            self._read_sites(op)
+        else:
+            self._coordinate(op)
+
+    def _read_sites(self, op: GetOperation) -> None:
+        """Read the other sites that the request needs, if any, and then the local one."""
+
+        def proceed(rows: dict[str, bytes]) -> None:
+            op.remote_rows = rows
+            self._restart(op)
+
+        if op.site_level is None:
+            proceed({})
+            return
+        record = self._replica.record(op.storage_key)
+        parts = self._routing, self._operations, self.replies
+        SiteRead(op, op.site_level, record, *parts, proceed).start()
 
     def _target_replicas(self, op: GetOperation) -> None:
         """Target the partition's current replicas and cap R and PR at their number."""
         op.ownership = self._table.ownerships[op.partition]
-        op.owners = op.ownership.readers
-        (r, pr), default, count = op.levels, self._config.r, len(op.owners)
+        local = self._table.local(op.partition)
+        op.owners = local.readers
+        (r, pr), default, count = op.levels, local.default_r, len(op.owners)
         op.r = resolve_level(r, default, count)
         op.pr = resolve_level(pr, default, count) if pr else 0
 
@@ -224,7 +251,7 @@ class Reads:
                 op.acked.append(self._me)
         else:
             self._read_local_hint(op)
-        op.untried = self._detector.in_order(self._table.others(op.partition, self._me))[:]
+        op.untried = self._detector.in_order(self._table.local(op.partition).others)[:]
         if self._unsynced_until:
             self._move_unsynced_last(op.untried)
         self._query_replicas(op)
@@ -253,13 +280,15 @@ class Reads:
         try:
             if op.flags & m.NO_HINTS:
                 raise unavailable("a check for hints", 1, 0, [])
+            if op.site_level is not None:
+                raise unavailable("a read with sites", 1, 0, [])
             if self._me in op.owners:  # it has just become a replica
                 self._coordinate(op)
                 return
             self._read_local_hint(op)
             # Replicas come last: they failed to coordinate, but may still return their rows.
             op.untried = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
-            op.untried += self._detector.in_order(self._table.others(op.partition, self._me))
+            op.untried += self._detector.in_order(self._table.local(op.partition).others)
             self._query_replicas(op)
         except Rejected as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
@@ -293,7 +322,7 @@ class Reads:
         self._operations.close(op)
         self._target_replicas(op)
         op.is_owner = True
-        op.responses = {}
+        op.responses = dict(op.remote_rows or {})
         op.acked = []
         op.waiting.clear()
         op.hedged = False
@@ -458,7 +487,7 @@ class Reads:
         """Record a response, and respond to the client at R."""
         op = self._operations.pending.get(message.req)
         if not isinstance(op, GetOperation) or sender not in op.waiting or op.repairing:
-            if isinstance(op, HintCheck):
+            if isinstance(op, (HintCheck, SiteRead)):
                 op.on_fetched(sender, message)
             return
         del op.waiting[sender]
@@ -613,7 +642,7 @@ class Reads:
             self.replies.fail(op.client, op.client_req, m.NO_REPLICA, text, op.r, len(op.acked))
             return
         values = response_values(visible)
-        responded = op.acked[:]
+        responded = [*op.acked, *op.remote_rows] if op.remote_rows else op.acked[:]
         if op.flags & EXPLAIN:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
             responded = tracing.acked_with_trace(op, stale)

@@ -1,35 +1,83 @@
-"""Chooses fallback nodes and rejects requests routed with a different ownership record."""
+"""Chooses a request's replicas and fallback nodes, and rejects outdated routing."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import NamedTuple
+
 from dynamo.core.base import messages as m
-from dynamo.core.base.messages import (
-    NOT_READY,
-)
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.local_replicas import LocalReplicas
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.requests import Rejected
+from dynamo.core.quorum.levels import default_level, resolve_level
+from dynamo.core.quorum.sites import Names, SiteQuorum, other_sites_quorum
+
+
+class SiteLevel(NamedTuple):
+    """The consistency level of a request with `sites`, which applies in each of those sites."""
+
+    sites: int
+    requested: int  # r or w
+    primary: int  # pr or pw
+    configured: int  # the ring's r or w
 
 
 class Routing:
     """This node's view of partition ownership and peer reachability."""
 
     def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self.replica_timeout_ms = context.config.replica_timeout_ms
         self.me = context.name
         self._outbox = context.outbox
         self._stats = context.stats
         self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
 
-    def unknown_ownership(self) -> Rejected:
-        """The error for a partition whose ownership this node does not know yet."""
-        return Rejected(NOT_READY, f"{self.me} does not yet know this key's replicas")
+    def local(self, partition: int) -> LocalReplicas:
+        """The replicas that a request counts. Raises `Rejected` if it cannot be served yet."""
+        local = self.table.local(partition)
+        if local.refusal:
+            raise Rejected(m.NOT_READY, local.refusal)
+        return local
 
     def fallbacks(self, partition: int) -> list[str]:
-        """The reachable fallback nodes, best first, excluding this node."""
+        """The reachable fallback nodes of the local site, best first, excluding this node."""
         names = self.table.fallbacks(partition, self.detector.usable)
-        return self.detector.in_order([name for name in names if name != self.me])
+        local = self.table.sites.part(names, self.table.local(partition).site)
+        return self.detector.in_order([name for name in local if name != self.me])
+
+    def other_sites(self, level: SiteLevel, names: Names) -> SiteQuorum:
+        """The responses that a request needs from those of `names` that are in other sites."""
+        sites, config = self.table.sites, self._config
+        local = sites.serving(names, sites.of(self.me))
+
+        def size(owners: int) -> int:
+            default = default_level(config, level.configured, owners)
+            primary = resolve_level(level.primary, default, owners) if level.primary else 0
+            return max(resolve_level(level.requested, default, owners), primary)
+
+        parts = [part for part in sites.live(names).values() if part != local]
+        return other_sites_quorum(parts, level.sites, size)
+
+    def check_sites(self, level: SiteLevel, lists: Iterable[Names]) -> None:
+        """Raise `Rejected` if too few sites exist or can be reached for one of these lists."""
+        what = "sites='all'" if level.sites == m.ALL else f"sites={level.sites}"
+        if level.sites < 0 and level.sites != m.ALL:
+            raise Rejected(m.INVALID, f"{what} is not a number of sites")
+        for names in lists:
+            quorum, sites = self.other_sites(level, names), list(self.table.sites.live(names))
+            if quorum.needed > len(quorum.optional):
+                text = f"{what} can never be met: the sites with replicas are {', '.join(sites)}"
+                raise Rejected(m.INVALID, text)
+            usable = [name for name in quorum.names if self.detector.usable(name)]
+            if not quorum.is_met(usable):
+                short = [x.names[0] for x in quorum.optional if not x.is_met(usable)]
+                where = ", ".join(map(self.table.sites.of, short))
+                text = f"{what} cannot be met: too few replicas in {where} can be reached"
+                raise Rejected(m.UNAVAILABLE, text, quorum.size, len(usable))
 
     def reject_if_stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         """Whether a request's epoch differs. If so, send its sender the local ownership record."""

@@ -188,12 +188,11 @@ class Scanning:
         Pages from different epochs must not be combined: a replica that has not heard of a move may
         lack writes that the others have acknowledged since (F1).
         """
-        ownership = self._table.ownerships[partition]
-        if self._me not in ownership.readers or not self._replica.identity.counts_toward_r(
-            partition
-        ):
+        ownership, local = self._table.ownerships[partition], self._table.local(partition)
+        is_synced = self._replica.identity.counts_toward_r(partition)
+        if self._me not in local.readers or local.refusal or not is_synced:
             return 0
-        return (ownership.ver << 2 | ownership.phase) << 8 | len(ownership.readers)
+        return (ownership.ver << 2 | ownership.phase) << 8 | len(local.readers)
 
 
 def _storage_key(row: Row) -> bytes:

@@ -47,7 +47,6 @@ class Serving:
     """The replica's side of puts and gets."""
 
     def __init__(self, context: NodeContext) -> None:
-        self._config = context.config
         self._me = context.name
         self.store = context.store
         self._turn = context.turn
@@ -144,13 +143,13 @@ class Serving:
         """
         partition = partition_of_storage_key(storage_key)
         ownership, replica = self._table.ownerships[partition], self._replica
-        readers = ownership.readers
-        if self._me not in readers or request.pr:
+        local = self._table.local(partition)
+        if self._me not in local.readers or request.pr or request.sites:
             return False
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):
             return False
-        needed = resolve_level(request.r, self._config.r, len(readers))
+        needed = resolve_level(request.r, local.default_r, len(local.readers))
         part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
         identical = 0

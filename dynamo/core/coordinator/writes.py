@@ -84,7 +84,7 @@ from dynamo.core.coordinator.requests import (
     unavailable,
 )
 from dynamo.core.coordinator.reservations import Reservations
-from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.routing import Routing, SiteLevel
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum import levels
@@ -132,9 +132,9 @@ class Writes:
         """Coordinate a PUT, forward it to a replica or reject it."""
         key = request.key
         storage_key = ring.storage_key(key, self._table.partitions)
-        ownership = self._table.ownerships[partition_of_storage_key(storage_key)]
-        if not ownership.ver:
-            raise self._routing.unknown_ownership()
+        partition = partition_of_storage_key(storage_key)
+        ownership = self._table.ownerships[partition]
+        self._routing.local(partition)
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
         if request.flags & RESERVE and not request.attempt:
@@ -155,7 +155,7 @@ class Writes:
                 self._check_reachable(op)
             self._look_up_or_store(op, checked.attempt)
         elif forwarded:
-            raise unavailable("a forwarded put", 1, 0, list(op.owners))
+            raise unavailable("a forwarded put", 1, 0, list(op.local.writers))
         else:
             if op.at_most_once:
                 # Forwarding stores nothing here. If the partition moves to this node before the
@@ -166,7 +166,7 @@ class Writes:
 
     def _is_first_for_edit(self, op: PutOperation) -> bool:
         """Whether this replica applies an edit. Two coordinators would lose increments."""
-        return not self._detector.any_up(replicas_before(self._me, op.ownership))
+        return not self._detector.any_up(replicas_before(self._me, op.local.readers))
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -232,8 +232,7 @@ class Writes:
         storage_key: bytes,
         ownership: Ownership,
     ) -> PutOperation:
-        key, mode, w, pw, flags = request.key, request.mode, request.w, request.pw, request.flags
-        payload = request.value
+        key, mode, flags, payload = request.key, request.mode, request.flags, request.value
         config = self._config
         self._validate(request)
         op = PutOperation(
@@ -248,12 +247,7 @@ class Writes:
             )
         except Malformed as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
-        if w or pw:
-            check_levels(ownership, w=w, pw=pw)
-        op.levels = (w, pw)
-        if flags & DEGRADE:
-            op.allow_degrading(w)
-        op.target_replicas(self._routing, self._config.w)
+        self._set_levels(op, request)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         wall_ms = self._turn.wall_ms
@@ -281,11 +275,22 @@ class Writes:
         )
         return op
 
+    def _set_levels(self, op: PutOperation, request: m.Put) -> None:
+        w, pw = op.levels = request.w, request.pw
+        if w or pw:
+            check_levels(self._table.local(op.partition), w=w, pw=pw)
+        if request.sites not in (0, 1):
+            op.site_level = SiteLevel(request.sites, w, pw, self._config.w)
+            self._routing.check_sites(op.site_level, op.ownership.write_sets)
+        elif op.flags & DEGRADE:
+            op.allow_degrading(w)
+        op.target_replicas(self._routing)
+
     def _check_reachable(self, op: PutOperation) -> None:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_fallback_priority(
-            op, [name for name in op.owners if not usable(name)]
+            op, [name for name in op.local.writers if not usable(name)]
         )
         fallbacks = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
         fallback_for = dict(zip(missing, fallbacks, strict=False))
@@ -314,7 +319,7 @@ class Writes:
         if must_ask or op.mode == AUTO:
             is_synced = self._is_synced_reader(op)
             if must_ask or not is_synced:
-                others = [name for name in op.ownership.readers if name != self._me]
+                others = [name for name in op.local.readers if name != self._me]
                 if self._start_id_lookup(op, self._detector.in_order(others), is_synced):
                     return
         self._store_and_replicate(op)
@@ -340,7 +345,7 @@ class Writes:
 
     def _start_id_lookup(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
-        enough = levels.id_lookup_size(self._config, len(op.ownership.readers))
+        enough = levels.id_lookup_size(self._config, len(op.local.readers))
         op.lookups_needed = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
         for name in nodes if op.lookups_needed else ():
             self._send_id_lookup(op, name)
@@ -407,9 +412,9 @@ class Writes:
         self._operations.close(op)
         op.lookups_needed, op.purged_actors = 0, []
         op.waiting.clear()
-        op.target_replicas(self._routing, self._config.w)
+        op.target_replicas(self._routing)
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        others = [name for name in op.ownership.readers if name != self._me]
+        others = [name for name in op.local.readers if name != self._me]
         nodes = self._detector.in_order(others)
         if not op.is_owner:
             nodes += self._routing.fallbacks(op.partition)
@@ -425,7 +430,7 @@ class Writes:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.ownership is not self._table.ownerships[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
-            op.target_replicas(self._routing, self._config.w)
+            op.target_replicas(self._routing)
             op.purged_actors = []
         try:
             self._store_locally(op)
@@ -481,7 +486,8 @@ class Writes:
         if op.flags & UPDATE or not op.is_owner:
             return True
         if op.purged_actors is None:
-            others = [name for name in op.owners if name != self._me]
+            nearest = op.local.writers if len(op.local.writers) > 1 else op.owners
+            others = [name for name in nearest if name != self._me]
             is_stable = not op.ownership.next and self._is_synced_reader(op)
             if not is_stable or not all(map(self._detector.usable, others)):
                 return True
@@ -506,7 +512,9 @@ class Writes:
     def _refuse(self, op: PutOperation, refusal: Rejected) -> None:
         # After forwarding the put, this node cannot promise that nothing was done: the replica may
         # be slow rather than down.
-        code, silent = (TIMED_OUT, list(op.owners)) if op.maybe_applied else (refusal.code, [])
+        code, silent = refusal.code, []
+        if op.maybe_applied:
+            code, silent = TIMED_OUT, list(op.local.writers)
         if op.flags & EDIT and refusal.code == WRONG_TYPE:
             code = WRONG_TYPE  # an edit may be repeated, so let the client write the value itself
         required = refusal.required or op.quorum.w
@@ -590,7 +598,7 @@ class Writes:
         op.maybe_applied = attempt > 0
         op.may_wait = op.may_wait and not attempt
         self._use_last_write_wins(op, attempt)
-        op.target_replicas(self._routing, self._config.w)
+        op.target_replicas(self._routing)
         try:
             if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)
@@ -615,7 +623,7 @@ class Writes:
 
     def _check_fallbacks(self, op: PutOperation, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
-        covered = self._fanout.by_fallback_priority(op, list(op.owners))[: len(nodes)]
+        covered = self._fanout.by_fallback_priority(op, list(op.local.writers))[: len(nodes)]
         if not op.quorum.is_met_by(covered) and not op.may_degrade:
             w = op.quorum.w
             raise unavailable(f"w={w}", w, len(nodes), nodes)

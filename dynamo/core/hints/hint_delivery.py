@@ -23,6 +23,9 @@ node that owns the partition merges the hint into its own row. A node outside th
 all its hints to rows, because members reject its hints but may accept its rows (see
 `row_handover`).
 
+A fallback node that has delivered a hint in its own site then sends it to the other sites too. The
+put's coordinator may have lost its disk before it did, and `site_lag` would not know.
+
 At most `hint_batch` hints are in flight per target, and fewer while client requests are queuing.
 Delivery follows the target's response rate and cannot flood a node that has just restarted.
 
@@ -283,9 +286,19 @@ class HintDelivery:
         if row is None or hint_target not in row.hint_targets:
             return
         if unchanged or obj == (row.obj or self._replica.obj(storage_key)):  # H1
-            hints.mark_delivered(hint_target, storage_key, row)
+            hints.mark_delivered(hint_target, storage_key, self._for_other_sites(sent, row))
         else:
             self.stats["hints_outgrown"] += 1
+
+    def _for_other_sites(self, sent: Delivery, row: HintRow) -> HintRow:
+        """Before a fallback node's last local delivery, add the replicas of the other sites."""
+        local = self._table.local(partition_of_storage_key(sent.storage_key))
+        local_targets = [name for name in row.hint_targets if name in local.writers]
+        if not row.obj or not local.remote or local_targets != [sent.hint_target]:
+            return row
+        row = row._replace(hint_targets=sorted({*row.hint_targets, *local.remote}))
+        self._hints.write(sent.storage_key, row)
+        return row
 
     def resend_to(self, name: str) -> None:
         """Clear the deliveries in flight to a peer that has come back, so that they are resent."""

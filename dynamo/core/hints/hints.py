@@ -64,6 +64,7 @@ class Hints:
         self._oldest: dict[str, int] = {}  # target -> lower bound of its hints' since_wall_ms
         # Partition with hints for a former replica -> the rerouting cursor (H5).
         self.to_reroute: dict[int, bytes] = {}
+        self.missed: dict[str, None] = {}  # as `needs_repair`, but cleared by `site_lag`
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
         self.has_work = context.turn.awake = True
@@ -176,7 +177,7 @@ class Hints:
 
     def request_repair(self, hint_target: str) -> None:
         """Schedule anti-entropy with `hint_target` for a write that has no hint."""
-        self.needs_repair[hint_target] = None
+        self.needs_repair[hint_target] = self.missed[hint_target] = None
         self.has_work = self._replica.turn.awake = True
 
     def _is_over_limit(self, hint_target: str, storage_key: bytes, wall_ms: int) -> bool:

@@ -2,7 +2,7 @@
 
 A key has N replicas. If R + W > N, every read quorum overlaps every write quorum, so a read sees
 the write. These functions count within one replica set. During a partition move, a write must reach
-two sets (see `write_quorum`).
+two sets (see `write_quorum`). With several sites, each site has its own set (see `sites`).
 """
 
 from __future__ import annotations
@@ -37,9 +37,19 @@ def is_degradable(requested: int, flags: int) -> bool:
     return not requested and flags & (SLOPPY | DURABLE) == SLOPPY
 
 
+def default_level(config: Config, configured: int, owners: int) -> int:
+    """The `default` of `resolve_level`, given the configured r or w.
+
+    Nodes accept each other if one sets a majority of `config.n` and another sets nothing. Such a
+    setting therefore remains a majority when the replication factor rises.
+    """
+    return 0 if owners > config.n and configured == quorum(config.n) else configured
+
+
 def default_r_w(config: Config, owners: int) -> tuple[int, int]:
     """The cluster's default R and W for this number of replicas."""
-    return resolve_level(0, config.r, owners), resolve_level(0, config.w, owners)
+    r, w = default_level(config, config.r, owners), default_level(config, config.w, owners)
+    return resolve_level(0, r, owners), resolve_level(0, w, owners)
 
 
 def id_lookup_size(config: Config, owners: int) -> int:

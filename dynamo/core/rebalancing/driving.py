@@ -23,6 +23,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, OwnershipTable
+from dynamo.core.quorum import sites
+from dynamo.core.quorum.sites import SiteQuorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import (
@@ -211,10 +213,19 @@ class MoveDriver:
     # --- requests
 
     def _voters(self, ownership: Ownership) -> list[str]:
-        return rules.voters(ownership.current, self._cluster.is_force_removed)
+        return sites.voters(ownership.current, self._cluster.is_force_removed)
 
-    def _move_quorum(self, ownership: Ownership) -> int:
-        return rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
+    def _vote_quorum(self, ownership: Ownership) -> SiteQuorum:
+        return sites.vote_quorum(self._config, self._table.sites, ownership.current)
+
+    def confirm_quorum(self, ownership: Ownership) -> SiteQuorum:
+        """The replicas that must respond to this node for the ownership record to advance."""
+        lists = ownership.current, ownership.next or ownership.current
+        return sites.confirm_quorum(self._config, self._table.sites, *lists)
+
+    def _is_barred(self, move: Move, quorum: SiteQuorum) -> bool:
+        """Whether the replicas that have not promised a higher version are too few."""
+        return not quorum.is_met([name for name in quorum.names if move.refusals.get(name) != NO])
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
         self._seq += 1
@@ -268,13 +279,17 @@ class MoveDriver:
         names = dict.fromkeys((*before.current, *before.next, *ownership.current, *ownership.next))
         goal = self._cluster.goals[partition]
         if goal.ver and ownership.phase == DONE:  # also notify the next step's proposer
-            names.update(
-                dict.fromkeys(
-                    rules.next_step(ownership.current, goal.owners, self._cluster.has_departed)
-                )
-            )
+            names.update(dict.fromkeys(self.next_owners(partition, ownership)))
         for name in names:
             self._send_ownership(name, partition, ownership)
+
+    def next_owners(self, partition: int, ownership: Ownership) -> tuple[str, ...]:
+        """The replicas after the partition's next move, or () if it has those of its goal."""
+        cluster = self._cluster
+        goal = cluster.goals[partition].owners
+        if not goal:
+            return ()
+        return rules.next_owners(cluster.sites, ownership.current, goal, cluster.has_departed)
 
     # --- propose ------------------------------------------------------------------------------
 
@@ -304,10 +319,9 @@ class MoveDriver:
         attempt = move.attempt
         if attempt is None or self.active.get(move.partition) is not move:
             return
-        base, count = attempt.base, self._move_quorum(attempt.base)
-        if not attempt.has_quorum(count):
-            left = [name for name in self._voters(base) if name not in move.refusals]
-            if len(left) < count:
+        quorum = self._vote_quorum(attempt.base)
+        if not attempt.has_quorum(quorum):
+            if not quorum.is_met([name for name in quorum.names if name not in move.refusals]):
                 self._fail(move)
             return
         if self.now_ms - move.taken_ms >= ATTEMPT_MS:
@@ -387,21 +401,17 @@ class MoveDriver:
             move.confirmed[name] = None
             move.progress_ms = self.now_ms
         if move.stage == COPY:
-            self._exchange.allow(
-                move.partition, "" if barred else name, self._sources_needed(ownership)
-            )
+            self._exchange.allow(move.partition, "" if barred else name, self._sources(ownership))
             return
-        if len(move.confirmed) >= self._move_quorum(ownership):
+        quorum = self.confirm_quorum(ownership)
+        if quorum.is_met(move.confirmed):
             self._on_quorum_confirmed(move)
-        elif NO in move.refusals.values():
-            refused = sum(code == NO for code in move.refusals.values())
-            if len(self._voters(ownership)) - refused < self._move_quorum(ownership):
-                self._propose(move, ownership.next)
+        elif self._is_barred(move, quorum):
+            self._propose(move, ownership.next)
 
-    def _sources_needed(self, ownership: Ownership) -> int:
-        return rules.sources_needed(
-            self._config, ownership.current, self._cluster.is_force_removed, self._me
-        )
+    def _sources(self, ownership: Ownership) -> list[SiteQuorum]:
+        lists = ownership.current, ownership.next
+        return sites.copy_quorums(self._config, self._table.sites, *lists, self._me)
 
     def _on_quorum_confirmed(self, move: Move) -> None:
         """Continue after a quorum has confirmed the ownership record."""
@@ -419,10 +429,10 @@ class MoveDriver:
             self._fail(move)
             return
         move.enter(COPY)
-        self._exchange.allow(move.partition, "", self._sources_needed(ownership))
-        for name in move.confirmed:
+        sources = self._sources(ownership)
+        for name in ("", *move.confirmed):
             if name != self._me:
-                self._exchange.allow(move.partition, name, self._sources_needed(ownership))
+                self._exchange.allow(move.partition, name, sources)
 
     def _request_switch(self, move: Move) -> None:
         """Sync the completed transfer to disk and ask the replicas to vote for the switch."""
@@ -440,7 +450,8 @@ class MoveDriver:
         attempt, ownership = move.attempt, move.task.ownership
         if attempt is None or self.active.get(move.partition) is not move or move.stage != AGREE:
             return
-        if attempt.has_quorum(self._move_quorum(ownership)):
+        quorum = self._vote_quorum(ownership)
+        if attempt.has_quorum(quorum):
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
@@ -452,8 +463,7 @@ class MoveDriver:
             self.stats["moves_switched"] += 1
             self._publish(move, attempt.result())
             return
-        barred = sum(code == NO for code in move.refusals.values())
-        if len(self._voters(ownership)) - barred < self._move_quorum(ownership):
+        if self._is_barred(move, quorum):
             self._propose(move, ownership.next)
 
     def on_voted(self, sender: str, message: m.Voted, sent_at_ms: int) -> None:

@@ -4,9 +4,9 @@
                        ▲                                                                 │
                        └──────────────── DONE ◀── a quorum knows phase 2 ────────────────┘
 
-The gaining node drives the move or, if there is none, the first reachable replica. Only the
-ownership record is stored; progress is rediscovered after a restart. `paxos` explains each stage's
-requirements.
+The gaining node drives the move or, if there is none, the first reachable replica that remains in
+the site. Only the ownership record is stored; progress is rediscovered after a restart. `paxos`
+explains each stage's requirements.
 
 `_task` derives the work from the ownership record, the goal and peer reachability. When these
 change, obsolete work is dropped. Messages may be lost or duplicated, so requests are retried with
@@ -33,6 +33,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import is_at_goal
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership, OwnershipTable
+from dynamo.core.quorum.sites import changed_site
 from dynamo.core.rebalancing.driving import RESEND_MS, Move, MoveDriver, MoveTask
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import NO, UNSYNCED
@@ -77,6 +78,13 @@ class Moves:
     def _leader(self, names: tuple[str, ...]) -> str:
         return next((name for name in names if self._usable(name)), "")
 
+    def _driver(self, ownership: Ownership) -> str:
+        """Return the node that drives a move that has begun."""
+        sites = self._table.sites
+        site = changed_site(sites, ownership.current, ownership.next)
+        remaining = sites.part(ownership.next, site) or ownership.next
+        return rules.gaining(ownership) or self._leader(remaining)
+
     def _task(self, partition: int) -> MoveTask | None:
         """Return this node's current task for a partition, if any."""
         ownership, goal = self._table.ownerships[partition], self._cluster.goals[partition]
@@ -84,22 +92,20 @@ class Moves:
             not ownership.ver
             or not self._cluster.is_member(self._me)
             or not self._cluster.confirmed
+            or not self._table.sites.knows((*self._table.writers(partition), *goal.owners))
         ):
             return None
         if ownership.phase == SWITCHED:
             return (
                 MoveTask("switch", ownership, ()) if self._finishes(partition, ownership) else None
             )
-        wanted: tuple[str, ...] = ()
-        if goal.ver:
-            wanted = rules.next_step(ownership.current, goal.owners, self._cluster.has_departed)
+        wanted = self.driver.next_owners(partition, ownership)
         if ownership.phase == COPYING and (
             not goal.ver or sorted(wanted) == sorted(ownership.next)
         ):
-            mine = (rules.gaining(ownership) or self._leader(ownership.next)) == self._me
-            return MoveTask("copy", ownership, ()) if mine else None
+            return MoveTask("copy", ownership, ()) if self._driver(ownership) == self._me else None
         if not wanted and ownership.phase != COPYING:
-            if not goal.ver or goal.owners[0] == ownership.current[0]:
+            if is_at_goal(self._cluster, partition):
                 return None
             wanted = goal.owners
         gainer = next((name for name in wanted if name not in ownership.current), "")
@@ -109,7 +115,7 @@ class Moves:
 
     def _finishes(self, partition: int, ownership: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
-        driver = rules.gaining(ownership) or self._leader(ownership.next)
+        driver = self._driver(ownership)
         if driver == self._me or self._me not in ownership.next:
             return driver == self._me
         known, since_ms = self._watched.get(partition, (ownership, self.now_ms))
@@ -187,6 +193,7 @@ class Moves:
         membership = (
             self._cluster.confirmed,
             self._table.names,
+            self._table.sites.order,
             *((name, statuses[name][1:]) for name in sorted(statuses)),
         )
         if membership != self._membership:
@@ -276,9 +283,8 @@ class Moves:
             return f"queued behind {others} {'partition' if others == 1 else 'partitions'}"
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
-        ownership = move.task.ownership
-        names = rules.voters(ownership.current, self._cluster.is_force_removed)
-        count = rules.move_quorum(self._config, ownership.current, self._cluster.is_force_removed)
+        quorum = self.driver.confirm_quorum(move.task.ownership)
+        names, count = quorum.names, quorum.size
         silent = [name for name in names if name != self._me and name not in move.heard]
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]
         promised = [name for name in names if move.refusals.get(name) == NO]
@@ -302,7 +308,7 @@ class Moves:
             return f"copying from {copy.walk.peer}"
         if copy.retry:
             return f"{_listed(list(copy.retry))} still catching up"
-        left = [name for name in copy.allowed if name not in copy.synced_with]
+        left = [x for x, is_asked in copy.allowed.items() if is_asked and x not in copy.synced_with]
         return f"syncing with {left[0]}" if left else "more replicas must confirm the move first"
 
 

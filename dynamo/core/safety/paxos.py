@@ -1,8 +1,8 @@
 """Paxos among a partition's replicas, which decides each change of ownership.
 
 A stable ownership record S is followed by proposals (X, COPYING). At most one becomes (X,
-SWITCHED), and only (X, DONE) can follow that. Decisions need a *move quorum*; any two overlap. Each
-replica durably stores, per partition:
+SWITCHED), and only (X, DONE) can follow that. Decisions need a *move quorum*; any two overlap
+(see `quorum/sites`). Each replica durably stores, per partition:
 
     promised               the highest ballot seen; lower ones are rejected
     about, ballot, abort   its last vote: to switch to version `about`, or to abort it (`abort`)
@@ -43,8 +43,8 @@ Invariants
       its forgotten promises may still count. It recovers promises and votes from the replicas it
       syncs with (`learn`), which overlap every quorum it belonged to.
   V8  Data is copied from `sources_needed` replicas that confirmed phase 1 before the sync. Any
-  other replica
-      could still acknowledge a write under the old record, which the new replica would miss.
+      other replica could still acknowledge a write under the old record, which the new replica
+      would miss.
 
 Reads need R of either the old or the new replicas, and would be stale if operations two phases
 apart both succeeded. Copying therefore starts when len - W + 1 of `current` know phase 1, and phase
@@ -58,7 +58,7 @@ Source: Lamport, Paxos made simple, 2001.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -72,7 +72,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, parse_ownership
 from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Ownership
-from dynamo.core.quorum.levels import move_quorum_size, sync_quorum_size
+from dynamo.core.quorum.sites import NodePredicate, SiteMap, SiteQuorum, move_quorum, sources_needed
 from dynamo.core.rows.replica import Replica
 
 ATTEMPT_MS = 1_000  # an attempt's promises are not used after this long
@@ -81,32 +81,11 @@ ABSTAIN_MS = 2 * ATTEMPT_MS
 # A replica's response codes in PROMISED and VOTED.
 NO, YES, BEHIND, AHEAD, UNSYNCED = range(5)
 
-NodePredicate = Callable[[str], bool]
-
-# --- voters and quorum sizes
-
-
-def voters(current: Sequence[str], is_force_removed: NodePredicate) -> list[str]:
-    """The replicas that vote on a partition's moves."""
-    return [name for name in current if not is_force_removed(name)]
-
-
-def move_quorum(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
-    """The number of votes that overlaps every move, read and write quorum of `current`."""
-    return min(len(voters(current, is_force_removed)), move_quorum_size(config, len(current)))
-
-
-def sources_needed(
-    config: Config, current: Sequence[str], is_force_removed: NodePredicate, me: str
-) -> int:
-    """How many other replicas a transfer must sync with to overlap every write quorum."""
-    others = [name for name in voters(current, is_force_removed) if name != me]
-    # A node that is already a replica counts as one of them.
-    return min(len(others), sync_quorum_size(config, len(current)) - (me in current))
+# --- the steps of a move
 
 
 def replicas_needed(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
-    """How many replicas must respond before the partition can move to a new node."""
+    """How many replicas of one site must respond before the partition can move to a new node."""
     return max(
         move_quorum(config, current, is_force_removed),
         sources_needed(config, current, is_force_removed, ""),
@@ -135,6 +114,31 @@ def next_step(
     if sorted(after) == sorted(goal):
         return tuple(goal)
     return tuple(after)
+
+
+def next_owners(
+    sites: SiteMap, current: Sequence[str], goal: Sequence[str], has_departed: NodePredicate
+) -> tuple[str, ...]:
+    """Like `next_step`, but change one site (S2). A retired site loses all its replicas at once.
+
+    Sites grow before others shrink, except that a forcibly removed site is dropped first.
+    """
+    before, after, live = sites.split(current), sites.split(goal), sites.live(current)
+
+    def order(site: str) -> tuple[bool, bool, bool]:
+        is_retired = site not in after
+        is_abandoned = is_retired and site not in live and bool(live)
+        return not is_abandoned, is_retired, len(before.get(site, ())) > len(after.get(site, ()))
+
+    changing = [x for x in sites.order if {*before.get(x, ())} != {*after.get(x, ())}]
+    if not changing:
+        return ()
+    site = min(changing, key=order)
+    before[site] = (
+        next_step(before.get(site, ()), after[site], has_departed) if site in after else ()
+    )
+    names = tuple([name for other in sites.order for name in before.get(other, ())])
+    return tuple(goal) if sorted(names) == sorted(goal) else names
 
 
 def gaining(ownership: Ownership) -> str:
@@ -210,8 +214,8 @@ class PaxosAttempt:
         if not self.voting:
             self.promises[name] = (ballot, abort)
 
-    def has_quorum(self, quorum: int) -> bool:
-        return len(self.votes if self.voting else self.promises) >= quorum
+    def has_quorum(self, quorum: SiteQuorum) -> bool:
+        return quorum.is_met(self.votes if self.voting else self.promises)
 
     def decide(self) -> bool:
         """After a quorum of promises, return whether votes are needed, and if so set `abort`."""

@@ -20,9 +20,9 @@ in reads (X1) or vote on moves (V7). Two runs with the same number merge to `ite
 that neither is forgotten.
 
 A starting node serves no clients, counts in no reads and casts no votes until a majority of its
-peers, or three of them, have sent their state. A single peer might have missed the run in question.
-If too few respond within WAIT_MS, the node favours availability: it serves with new actors (D1) and
-keeps asking.
+peers or of those in its site, or three of them, have sent their state. A single peer might have
+missed the run in question. If too few respond within WAIT_MS, the node favours availability: it
+serves with new actors (D1) and keeps asking.
 
 A store that is new or knows that it lost data already has new actors. It only takes a higher number
 and does not wait, unless it may hold garbage-collected data (see `marks`). A process rolled back
@@ -100,6 +100,16 @@ class RollbackDetector:
     def _others(self) -> list[str]:
         return [name for name in self._cluster.table.members if name != self._cluster.name]
 
+    def _enough_replied(self) -> bool:
+        """Return whether enough peers have sent their state, of all or of this node's site."""
+        others, sites = self._others(), self._cluster.sites
+        near = sites.part(others, sites.of(self._cluster.name))
+        return any(
+            sum(name in self._gossip.replied for name in names)
+            >= min(quorum(len(names)), PEERS_NEEDED)
+            for names in (others, near if len(near) > 1 else ())
+        )
+
     def _begin_to_serve(self, alone: bool = False) -> None:
         if alone:
             self._trust.serve_alone()
@@ -141,9 +151,7 @@ class RollbackDetector:
         if self._cluster.has_departed(self._cluster.name):
             self._gossip.querying_all = False  # members tell a removed node only of its removal
         if not self._verified:
-            others = self._others()
-            replied = sum(name in self._gossip.replied for name in others)
-            if replied >= min(quorum(len(others)), PEERS_NEEDED):
+            if self._enough_replied():
                 self._on_verified()
             elif not self._trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1

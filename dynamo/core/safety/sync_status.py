@@ -3,7 +3,8 @@
 A replica that is new, wiped or has quarantined a record is unsynced and does not count toward R. It
 becomes synced after matching roots or completing a walk with max(R, N-W+1) other synced replicas,
 or with all the others. Every acknowledged write is on W replicas, so one of these has it. The peers
-must be synced because two wiped replicas also have equal roots.
+must be synced because two wiped replicas also have equal roots. They are counted per site (S3). A
+forcibly removed replica is not waited for, or this node could never vote to replace it.
 
 A peer reports its sync status with its roots and again with each page, because reading a page may
 reveal corruption. Two other things are transferred with the rows:
@@ -26,7 +27,7 @@ from typing import Any
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
-from dynamo.core.quorum import levels
+from dynamo.core.quorum import sites
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import AcceptorState, Ballots
@@ -98,13 +99,7 @@ class SyncStatus:
 
     def _check_synced(self, partition: int) -> None:
         synced_with, owners = self.unsynced[partition], self._table.owners(partition)
-        # Do not wait for a forcibly removed replica. Otherwise this node could never vote again,
-        # and the partition could not get a replacement replica.
-        others = [x for x in owners if x != self._me and not self._ballots.is_force_removed(x)]
-        results = [synced_with[name] for name in others if name in synced_with]
-        if sum(results) >= levels.sync_quorum_size(self._config, len(owners)) or len(
-            results
-        ) == len(others):
+        if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
             del self.unsynced[partition], self._ballots_from[partition]
             self._replica.identity.set_synced(partition, True)
             self.stats["arcs_synced"] += 1

@@ -91,7 +91,7 @@ def _twin(cluster: ClusterState, me: Member) -> ClusterState:
     for name, value in vars(cluster.table).items():
         if type(value) is list:
             setattr(table, name, value.copy())
-    table._others, table._walks = {}, {}
+    table._walks = {}
     return twin
 
 

@@ -125,7 +125,9 @@ class Network:
         if self._dropping or self._holding or not self._every_frame_once:
             return -1
         self.counts["sent"] += 1
-        if self._spread_ms and not self._slow_ms and not self.sites:  # a shortcut for the common case
+        if (
+            self._spread_ms and not self._slow_ms and not self.sites
+        ):  # a shortcut for the common case
             return self._conditions.delay_ms + int(self._rng.random() * self._spread_ms)
         return self._delay_ms(source, target)
 

@@ -478,8 +478,8 @@ def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
     stage(hand, "n1", "reweight", "n6", weight=3)
     commit(hand, "n1")
     assert done(hand, "n1", "abort", task=task)["kept"] == ["n6 has been changed again since then"]
-    assert cluster.desired_statuses["n6"][1:] == (IN, 3, 0)
-    assert cluster.desired_statuses["n7"][1:] == (OUT, 1, 0)
+    assert cluster.desired_statuses["n6"][1:] == (IN, 3, 0, "")
+    assert cluster.desired_statuses["n7"][1:] == (OUT, 1, 0, "")
 
 
 def test_abort_rejects_finished_and_unknown_tasks() -> None:

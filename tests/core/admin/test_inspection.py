@@ -216,6 +216,7 @@ def test_members_lists_nodes_of_every_status() -> None:
     assert rows["n5"] == {
         "address": "far:7",
         "peer": "far:8",
+        "site": "",
         "zone": "z2",
         "weight": 1,
         "status": "out",

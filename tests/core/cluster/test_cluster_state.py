@@ -63,7 +63,8 @@ ITEM = {
         st.integers(1, 3),
         texts,
     ),
-    "w": st.builds(DesiredStatus, counters, statuses, st.integers(1, 3), st.integers(0, 3)),
+    "w": st.builds(DesiredStatus, counters, statuses, st.integers(1, 3), st.integers(0, 3), texts),
+    "f": st.builds(it.ReplicationFactor, counters, st.integers(0, 3), counters, st.integers(0, 1)),
     "s": st.builds(Staged, counters, texts, st.lists(texts, max_size=2).map(tuple)),
     "t": st.builds(
         Task, st.integers(0, 1), counters, st.just((("join", "n4"),)), st.just((("n4", 0, 1),))
@@ -90,7 +91,7 @@ ITEM = {
 
 @st.composite
 def items(draw) -> tuple[str, tuple]:
-    kind = draw(st.sampled_from("nwstrgkp"))
+    kind = draw(st.sampled_from("nwstrgkpf"))
     if kind in "rg":
         rest = str(draw(st.integers(0, 7)))
     elif kind == "p":
@@ -220,6 +221,7 @@ def test_removed_node_refuses_clients_even_after_a_restart():
 # --- G3 -------------------------------------------------------------------------------------------
 
 GOOD = ring.proposal(1, ring.COPYING, ("n1", "n2"), ("n1", "n4"))
+TOO_MANY = tuple(f"n{number}" for number in range(it.REPLICAS_MAX + 1))
 BAD = [
     ("", ()), ("n", ()), ("x/n1", ()), ("n/", (1, "h", 1, 2, "")), (7, ()), (None, ()),
     (b"n/n1", ()),
@@ -239,16 +241,18 @@ BAD = [
     ("r/1", GOOD._replace(tie=GOOD.tie ^ 1)), ("r/1", GOOD._replace(ver=GOOD.ver ^ 1)),
     ("r/1", GOOD._replace(phase=ring.STABLE)), ("r/1", GOOD._replace(current=())),
     ("r/1", GOOD._replace(current=("n1", "n1"))), ("r/1", GOOD._replace(next=("n1", ["n4"]))),
-    ("r/1", ring.proposal(1, ring.STABLE, ("n1", "n2", "n3", "n4"), ())),
+    ("r/1", ring.proposal(1, ring.STABLE, TOO_MANY, ())),
     ("r/1", ring.proposal(it.JUMP_MAX + 1, ring.STABLE, ("n1",), ())),
     ("g/1", (1, 1, ["n1"])), ("g/1", (1, tie_of((), ()), [])),
-    ("g/1", (1, tie_of(("n1", "n2", "n3", "n4"), ()), ["n1", "n2", "n3", "n4"])),
+    ("g/1", (1, tie_of(TOO_MANY, ()), TOO_MANY)),
+    ("w/n4", (1, 1, 1, 0, "a b")), ("w/n4", (1, 1, 1, 0, 7)), ("f/a b", (1, 3, 1, 0)),
+    ("f/" + "x" * 33, (1, 3, 1, 0)), ("f/us", (1, 256, 1, 0)), ("f/us", (0, 3, 1, 0)),
     ("n/n4", (it.JUMP_MAX + 1, "h", 1, 2, "")), ("w/n1", (it.JUMP_MAX + 2, 1, 1, 0)),
     ("n/n1", (it.JUMP_MAX + 2, "h", 1, 2, "")),
     ("p/carts", (1, 1, 0, 0, 0, 0)), ("p/", (1, 1, 0, 0, 0, 0)), ("p/6", (1, 1, 0, 0, 0, 0)),
     ("p/FF", (1, 1, 0, 0, 0, 0)), ("p/" + "61" * 129, (1, 1, 0, 0, 0, 0)),
     ("p/61", (0, 1, 0, 0, 0, 0)), ("p/61", (1, 2, 0, 0, 0, 0)), ("p/61", (1, 1, 6, 0, 0, 0)),
-    ("p/61", (1, 1, 0, 4, 0, 0)), ("p/61", (1, 1, 0, 0, -3, 0)), ("p/61", (1, 1, 0, 0, 0, -1)),
+    ("p/61", (1, 1, 0, 256, 0, 0)), ("p/61", (1, 1, 0, 0, -3, 0)), ("p/61", (1, 1, 0, 0, 0, -1)),
     ("p/61", (1, 1, 0, 0, 0)), ("p/61", (1, True, 0, 0, 0, 0)), ("p/61", (1, 1, 0, 0, 0, 1 << 60)),
     ("p/61", (it.JUMP_MAX + 1, 1, 0, 0, 0, 0)),
 ]  # fmt: skip
@@ -308,7 +312,7 @@ def test_item_with_a_flipped_byte_is_rejected_or_still_valid(real, at, flip, aro
     one.check()
     assert everything(one) == everything(two)
     for name, held in everything(one).items():
-        assert it.KINDS[name[0]].parse(tuple(held)) == held
+        assert it.KINDS[name[0]].parse(tuple(held))[: len(held)] == held
 
 
 def test_invalid_item_does_not_block_valid_items():
@@ -428,7 +432,7 @@ def test_partial_cluster_state_prevents_bootstrap(known):
     some.merge(known, item)
     store.commit()
     again = cluster(store=store)
-    assert again.item(known) == item
+    assert again.item(known) == (item.fields if known == "w/n1" else item)
     assert sum(bool(ownership.ver) for ownership in again.table.ownerships) == (known == "r/5")
     assert again.closed is not None
 

@@ -662,7 +662,7 @@ def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
     for bucket, _ in two.cluster.buckets():
         for key in two.cluster.keys_in(bucket):
             held = two.cluster.item(key)
-            assert it.KINDS[key[0]].parse(tuple(held)) == held
+            assert it.KINDS[key[0]].parse(tuple(held))[: len(held)] == held
 
 
 @pytest.mark.thorough

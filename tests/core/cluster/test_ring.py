@@ -81,7 +81,7 @@ def test_ownership_register_never_goes_backwards():
 
 def test_clients_can_read_the_packed_owners():
     table = OwnershipTable(members(5), 3, 16)
-    names, packed = table.packed_owners()
+    names, packed = ring.pack_owners(table.names, [x.readers for x in table.ownerships])
     at = 0
     for partition in range(16):
         count = packed[at]

@@ -22,9 +22,9 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, FIRST_VER, STABLE, SWITCHED, Ownership
+from dynamo.core.quorum import sites
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.quorum.write_quorum import quorum_for_write
-from dynamo.core.safety import paxos
 
 pytestmark = pytest.mark.thorough
 
@@ -175,7 +175,7 @@ class Model:
         current = self.move.current
         if move.phase == DONE or self.rng.random() < 0.25:
             return
-        enough = paxos.move_quorum(config, current, lambda name: False)
+        enough = sites.move_quorum(config, current, lambda name: False)
         name = self.rng.choice(current)
         if len(self.confirmed) < enough:
             self.tell(name, move)
@@ -187,7 +187,7 @@ class Model:
             self.copied[name] = None
             new = self.replicas["new"]
             new.number = max(new.number, self.replicas[name].number)
-            sources = paxos.sources_needed(config, current, lambda name: False, "new")
+            sources = sites.sources_needed(config, current, lambda name: False, "new")
             if len(self.copied) >= (1 if self.variant == "one source" else sources):
                 self.advance()
                 if self.variant == "one step":

@@ -93,7 +93,7 @@ def test_impossible_consistency_level_is_rejected_without_writing(levels):
 def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
     hand = ManualRing()
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.partition(), a)
+    b, c = hand.nodes[a].table.local(hand.partition()).others
     hand.put(a, "v1")
     hand.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
     hand.put(a, "v2")
@@ -328,7 +328,7 @@ def test_unsynced_replica_does_not_count_toward_pr():
 def test_unsynced_replica_is_read_last_for_one_second():
     hand = ManualRing()
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.partition(), a)
+    b, c = hand.nodes[a].table.local(hand.partition()).others
     hand.put(a, "v1")
     hand.kill(b)
     hand.wipe(b)
@@ -351,7 +351,7 @@ def test_hedge_timer_does_not_cut_read_repair_short():
     """Regression: the hedge timer abandoned repairs a millisecond after they were sent."""
     hand = ManualRing(exchange_ms=1_000_000, hedge_ms_max=6)
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.partition(), a)
+    b, c = hand.nodes[a].table.local(hand.partition()).others
     hand.put(a, "1", mode=m.BLIND)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
     hand.put(a, "2", mode=m.BLIND)

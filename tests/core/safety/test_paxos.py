@@ -15,10 +15,12 @@ import pytest
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
+from dynamo.core.quorum import sites
 from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, AcceptorState, PaxosAttempt
 
 CUR = ("a", "b", "c")
+ONE_SITE = sites.SiteMap("default", ("default",), {})
 
 
 def stable(current: tuple[str, ...] = CUR, ver: int = 1) -> Ownership:
@@ -40,25 +42,25 @@ def test_move_quorums_overlap_every_read_and_write_quorum(n, r, w, fence, need):
     """Invariants V1 and V8, and the fences between phases."""
     config = Config(n=n, r=r, w=w)
     current = tuple("abcde"[:n])
-    assert paxos.move_quorum(config, current, nobody) == fence
+    assert sites.move_quorum(config, current, nobody) == fence
     assert 2 * fence > n
     assert fence + r > n
     assert fence + w > n
-    assert paxos.sources_needed(config, current, nobody, "g") == need
+    assert sites.sources_needed(config, current, nobody, "g") == need
     assert need + w > n
-    assert paxos.sources_needed(config, current, nobody, "a") == need - 1, "a replica counts itself"
+    assert sites.sources_needed(config, current, nobody, "a") == need - 1, "a replica counts itself"
 
 
 def test_force_removed_replicas_are_excluded_from_quorums():
     config = Config()
     gone = ("b", "c").__contains__
-    assert paxos.voters(CUR, gone) == ["a"]
-    assert paxos.move_quorum(config, CUR, gone) == 1
-    assert paxos.sources_needed(config, CUR, gone, "g") == 1
+    assert sites.voters(CUR, gone) == ["a"]
+    assert sites.move_quorum(config, CUR, gone) == 1
+    assert sites.sources_needed(config, CUR, gone, "g") == 1
     everybody = CUR.__contains__
     assert (
-        paxos.move_quorum(config, CUR, everybody)
-        == paxos.sources_needed(config, CUR, everybody, "g")
+        sites.move_quorum(config, CUR, everybody)
+        == sites.sources_needed(config, CUR, everybody, "g")
         == 0
     )
 
@@ -257,7 +259,7 @@ class Model:
             attempt.promised(name, *rest[0])
         else:
             attempt.votes[name] = None
-        if not attempt.has_quorum(paxos.move_quorum(self.config, attempt.base.current, nobody)):
+        if not attempt.has_quorum(sites.vote_quorum(self.config, ONE_SITE, attempt.base.current)):
             return
         needs = attempt.decide()
         if self.without == "V4" and needs:
@@ -278,7 +280,7 @@ class Model:
         elif kind != "voted" or process["stage"] != "votes" or what != YES:
             return
         process["yes"].add(name)
-        if len(process["yes"]) < paxos.move_quorum(self.config, ownership.current, nobody):
+        if len(process["yes"]) < sites.move_quorum(self.config, ownership.current, nobody):
             return
         if ownership.phase == SWITCHED or process["stage"] == "votes" or self.without == "V3":
             process["dead"] = True

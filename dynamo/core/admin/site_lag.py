@@ -1,0 +1,173 @@
+"""An upper bound on replication lag: the age of the oldest write that another site may lack.
+
+A node is responsible for the puts that it coordinates until each replica in the other site has
+acknowledged them. Its own bound is therefore the age of its oldest such put. While it has hints
+for that site, or for its own site (see `hint_delivery`), the bound keeps its last start time. Every
+node polls every member, and takes the highest bound of a site's nodes:
+
+    a -> b   ASK_LAG
+    b -> a   LAG_IS    b's view, and its bound for each other site
+
+A restart, a lost disk or a removal can leave a write that no node is responsible for. The *view* is
+a hash of a site's members and their runs, and of the sites that have a replica of every partition.
+When it changes, each node of the site reports no bound until anti-entropy has verified all its rows
+(see `verification`). So does a node that has lost or refused a hint for another site.
+
+Invariant
+  S4  The bound is never too low. Bounds are combined only from all members of a site, with the
+      same view; otherwise the last result ages. They are measured from the request, on the local
+      monotonic clock, so they need no synchronised clocks.
+"""
+
+from __future__ import annotations
+
+import mmh3
+
+from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import messages as m
+from dynamo.core.base import reports
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import PROBES_MAX, FailureDetector
+from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.requests import Operations
+from dynamo.core.hints.hints import Hints
+
+POLLS_KEPT = 8
+Times = dict[str, int]  # site -> it has every write from before this local time
+
+
+class SiteLag:
+    """This node's own bound, and its knowledge of the bounds of all sites."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._outbox = context.outbox
+        self._cluster = context.component(ClusterState)
+        self._detector = context.component(FailureDetector)
+        self._operations = context.component(Operations)
+        self._hints = context.component(Hints)
+        self._exchange = context.component(Exchange)
+        self._req = context.request_id_base
+        self._due_ms = context.started_ms
+        self._polls: dict[int, int] = {}  # request -> when it was sent
+        self._view = 0
+        self._own: Times = {}
+        self._updated_step = -1
+        self._heard: dict[str, tuple[int, Times]] = {}  # member -> its view and bounds
+        self._known: dict[str, Times] = {}  # by source site
+        self._complete: tuple[int, list[str]] = (-1, [])  # cached by `table.changes`
+
+    # --- this node's writes -----------------------------------------------------------------------
+
+    def _complete_sites(self) -> list[str]:
+        """Return the sites that have a replica of every partition."""
+        table = self._cluster.table
+        if self._complete[0] != table.changes:
+            lists = {ownership.readers for ownership in table.ownerships}
+            parts = [table.sites.live(x) if table.sites.knows(x) else {} for x in sorted(lists)]
+            sites = [site for site in table.sites.order if all(site in x for x in parts)]
+            self._complete = table.changes, sites
+        return self._complete[1]
+
+    def _members(self, site: str) -> tuple[str, ...]:
+        return self._cluster.sites.part(sorted(self._cluster.member_names), site)
+
+    def _view_of(self, site: str) -> int:
+        boots = self._cluster.boots
+        runs = [(x, boots[x].ident if x in boots else -1) for x in self._members(site)]
+        return mmh3.hash64(repr((runs, self._complete_sites())), signed=False)[0] >> 1
+
+    def _update_own(self) -> None:
+        """Advance the own bound for each site that nothing holds back."""
+        if self._updated_step == self._turn.step:
+            return
+        self._updated_step = self._turn.step
+        sites, hints, now_ms = self._cluster.sites, self._hints, self._turn.now_ms
+        own = sites.of(self._me)
+        view = self._view_of(own)
+        if view != self._view:
+            self._own = {}
+        if view != self._view or any(sites.of(name) != own for name in hints.missed):
+            self._view = view
+            self._exchange.verify(now_ms)
+        hints.missed.clear()
+        held = [*map(sites.of, hints.pending), *self._exchange.verification.unverified_sites()]
+        if own in held or not sites.knows(list(hints.pending)):
+            return
+        times = {site: now_ms for site in self._complete_sites() if site not in (own, *held)}
+        for op in self._operations.pending.values() if times else ():
+            if isinstance(op, PutOperation):
+                for site in map(sites.of, op.outstanding):
+                    if site in times:
+                        times[site] = min(times[site], op.stored_ms)
+        self._own.update(times)
+
+    def _ages(self, times: Times) -> dict[str, int]:
+        return {site: self._turn.now_ms - at_ms + 1 for site, at_ms in times.items()}
+
+    def on_ask(self, sender: str, message: m.AskLag, sent_at_ms: int) -> None:
+        self._update_own()
+        self._outbox.append((sender, m.LagIs(message.req, self._view, self._ages(self._own))))
+
+    # --- all sites --------------------------------------------------------------------------------
+
+    def run(self, now_ms: int) -> None:
+        """Poll the other members, if the ring has several sites."""
+        if now_ms < self._due_ms or len(self._cluster.sites.order) == 1:
+            return
+        members = self._cluster.member_names
+        self._due_ms = now_ms + self._config.probe_ms * (1 + len(members) // PROBES_MAX)
+        self._heard = {name: heard for name, heard in self._heard.items() if name in members}
+        if self._me not in members or len(self._cluster.sites.split(sorted(members))) == 1:
+            return
+        self._update_own()
+        self._record(self._me, self._view, dict(self._own))
+        self._req += 1
+        self._polls[self._req] = now_ms
+        self._polls.pop(self._req - POLLS_KEPT, None)
+        for name in self._detector.in_order(sorted(members - {self._me})):
+            self._outbox.append((name, m.AskLag(self._req)))
+
+    def next_due_ms(self) -> int | None:
+        """When `run` is next due; None in a ring with one site."""
+        return self._due_ms if len(self._cluster.sites.order) > 1 else None
+
+    def on_lag(self, sender: str, message: m.LagIs, sent_at_ms: int) -> None:
+        if (asked_ms := self._polls.get(message.req)) is not None:
+            ages_ms, sites = message.ages_ms, self._cluster.sites.order
+            times = {site: asked_ms - max(0, ages_ms[site]) for site in sites if site in ages_ms}
+            self._record(sender, message.view, times)
+
+    def _record(self, name: str, view: int, times: Times) -> None:
+        """Store a member's bounds, and combine those of its site if all have the current view."""
+        self._heard[name] = view, times
+        site = self._cluster.sites.of(name)
+        heard = [self._heard.get(member, (0, {})) for member in self._members(site)]
+        if {view for view, _ in heard} != {self._view_of(site)}:
+            return
+        known = self._known.setdefault(site, {})
+        for target in times:
+            if all(target in other for _, other in heard):
+                at_ms = min(other[target] for _, other in heard)
+                known[target] = max(known.get(target, at_ms), at_ms)
+
+    def report(self) -> reports.Lag:
+        """Return the bounds between the sites that have members and replicas."""
+        if len(self._cluster.sites.order) == 1:
+            return {"sites": {}, "own": {}, "members": [], "view": 0}
+        self._update_own()
+        complete = self._complete_sites()
+        self._known = {
+            site: {target: at_ms for target, at_ms in times.items() if target in complete}
+            for site, times in self._known.items()
+            if self._members(site)
+        }
+        return {
+            "sites": {site: self._ages(times) for site, times in self._known.items()},
+            "own": self._ages(self._own),
+            "members": list(self._members(self._cluster.sites.of(self._me))),
+            "view": self._view,
+        }

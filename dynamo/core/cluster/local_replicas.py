@@ -1,0 +1,55 @@
+"""The replicas of a partition that one node's requests count: those of its own site."""
+
+from __future__ import annotations
+
+from dynamo.core.base.config import Config
+from dynamo.core.quorum.levels import default_level
+from dynamo.core.quorum.sites import Names, SiteMap
+
+
+class LocalReplicas:
+    """One ownership record, as the requests that the node `me` receives use it.
+
+    If its site has no replicas of the partition, those of the oldest site take their place.
+    """
+
+    __slots__ = (
+        "default_r",
+        "default_w",
+        "others",
+        "readers",
+        "refusal",
+        "remote",
+        "site",
+        "targets",
+        "write_sets",
+        "writers",
+    )
+
+    def __init__(
+        self, config: Config, sites: SiteMap, me: str, readers: Names, write_sets: tuple[Names, ...]
+    ) -> None:
+        own = sites.of(me)
+        self.readers = sites.serving(readers, own)
+        self.site = sites.of(self.readers[0]) if readers else own
+        self.write_sets = tuple([sites.serving(names, own) for names in write_sets])
+        self.writers = _union(self.write_sets)
+        self.remote = tuple([name for name in _union(write_sets) if name not in self.writers])
+        self.targets = self.writers + self.remote  # every write is sent to all of them
+        # In cyclic name order after `me`, a node uses the same neighbour for most partitions, which
+        # batches requests into fewer frames while still spreading the load over all nodes.
+        self.others = sorted(
+            [name for name in self.readers if name != me], key=lambda name: (name < me, name)
+        )
+        most = max(map(len, self.write_sets))
+        self.default_r = default_level(config, config.r, most)
+        self.default_w = default_level(config, config.w, most)
+        self.refusal = ""  # why the node cannot serve the partition yet
+        if not readers or not sites.knows(self.targets):
+            self.refusal = f"{me} does not yet know this key's replicas"
+        elif own in sites.filling and sites.of(sites.serving(readers, "")[0]) != own:
+            self.refusal = f"the site {own} is still receiving its replicas"
+
+
+def _union(lists: tuple[Names, ...]) -> Names:
+    return tuple(dict.fromkeys([name for names in lists for name in names]))
