@@ -369,7 +369,7 @@ class Gossip:
             self._refuse_settings(sender, peer, settings)
             self._send_settings(sender, items)
             return False
-        if level < (required := self.releases.required()):
+        if max(level, 0) < (required := self.releases.required()):
             if peer.run_id != run_id:  # once per run of the sender
                 peer.run_id = run_id
                 feature = "groups" if required == GROUPS else "sites"
