@@ -75,7 +75,8 @@ BELOW = {
 LEAVES = ("dynamo._import_hooks", "dynamo.sources", "dynamo.textfile")
 # The import hooks load the aliases when an old path or name is used.
 HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
-# Runs real clients on a simulated ring, so it needs threads and the whole client.
+# Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
+# `dynamo.local`, which are in the admin package.
 HARNESS = "dynamo.sim.harness"
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
 FARM = "dynamo.sim.campaigns.worker_pool"
@@ -199,9 +200,9 @@ def upward_imports(modules: Sources) -> list[str]:
                 continue
             if (other in LEAVES and mine != "core") or (name, other) == HOOK:
                 continue
-            if (mine, theirs) == ("sim", "client") and (
-                name.startswith(HARNESS) or pure(other, modules)
-            ):
+            if name.startswith(HARNESS) and theirs in ("client", "admin"):
+                continue
+            if (mine, theirs) == ("sim", "client") and pure(other, modules):
                 continue
             bad.append(f"{name}:{line}: {mine} imports {other}")
     return bad

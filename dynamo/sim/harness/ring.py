@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from statistics import median_low
 from types import TracebackType
@@ -30,9 +30,11 @@ from dynamo.client.deadlines import Clock
 from dynamo.client.errors import ClientClosed
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
+from dynamo.core.admin import lag_reports
 from dynamo.sim.harness import failure_report, seeding
+from dynamo.sim.harness.membership import ChangeableCluster
 from dynamo.sim.harness.scheduler import TurnScheduler
-from dynamo.sim.runs.application_ring import LoggingCaller, SimulatedCluster
+from dynamo.sim.runs.application_ring import LoggingCaller
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
@@ -42,28 +44,32 @@ if TYPE_CHECKING:
 STORY_LINES = 60
 
 
-class Ring(SimulatedCluster, Clock):
+class Ring(ChangeableCluster, Clock):
     """A simulated ring: `kill`, `partition`, `client` and the rest as in `dynamo.local`."""
 
     def __init__(
         self,
-        nodes: int = 3,
+        nodes: int | None = None,
         *,
+        sites: Mapping[str, int] | None = None,
+        rtt: Seconds = 0.04,
         seed: int = 0,
         faults: str | Sequence[str] = "none",
         **node_options: Any,
     ) -> None:
         """Create a ring. Raises ConfigurationError for invalid arguments.
 
-        `faults` is "none", "mild", "storm" or a list of fault kinds. `node_options` are node
-        settings.
+        `nodes` defaults to 3. `sites` instead gives the number of nodes in each site, and `rtt` is
+        the round-trip time between sites. `faults` is "none", "mild", "storm" or a list of fault
+        kinds. `node_options` are node settings.
         """
-        SimulatedCluster.__init__(self, nodes, seed=seed, faults=faults, **node_options)
+        ChangeableCluster.__init__(
+            self, nodes, sites=sites, rtt=as_seconds(rtt), seed=seed, faults=faults, **node_options
+        )
         Clock.__init__(self)
         self.loop: VirtualLoop | None = None
         self._scheduler: TurnScheduler | None = None
         self._busy = threading.Lock()
-        self._is_open = False
         self._names: dict[str, int] = {}
 
     def __enter__(self) -> Self:
@@ -86,10 +92,6 @@ class Ring(SimulatedCluster, Clock):
     def close(self) -> None:
         """Reject further calls. A simulated ring holds no external resources."""
         self._is_open = False
-
-    def _check_open(self) -> None:
-        if not self._is_open:
-            raise RuntimeError("this ring is not open: use it in a with block")
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -134,18 +136,27 @@ class Ring(SimulatedCluster, Clock):
         began_ms = self.world.now_ms
         progress = ConvergenceProgress(self.nodes)
         table = self.world.table
-        progress.learn_owners([table.owners(partition) for partition in range(table.partitions)])
-        while not progress.record_round(self._reports("roots")):
+        while True:
+            progress.learn_owners([table.owners(number) for number in range(table.partitions)])
+            if progress.record_round(self._reports("roots")):
+                return
             passed = (self.world.now_ms - began_ms) / 1000
             if passed >= as_seconds(timeout):
                 raise progress.error(passed)
             self.advance(0.02)
 
     def status(self) -> dict[str, Any]:
-        """{"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring": {...}}."""
+        """{"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring", "sites", "lag"}.
+
+        `["lag"]["eu"]["us"]` is a number of seconds: us has every write from eu that is older. A
+        pair of sites is omitted while its lag is unknown.
+        """
         self._check_open()
         reports = self._reports("status")
         first = next(iter(reports.values()), None)
+        lag: dict[str, dict[str, float]] = {site: {} for site in self.sites}
+        for (source, target), age_ms in lag_reports.combined(reports).items():
+            lag.setdefault(source, {})[target] = age_ms / 1000
         return {
             "cluster": first["cluster"] if first else "sim",
             "nodes": [
@@ -158,14 +169,12 @@ class Ring(SimulatedCluster, Clock):
             ],
             "hints": sum(sum(report["hints"].values()) for report in reports.values()),
             "ring": first["ring"] if first else {},
+            "sites": self.sites,
+            "lag": lag,
         }
 
-    def _reports(self, what: str) -> dict[str, dict[str, Any]]:
-        return {
-            name: getattr(host.node.inspection, what)()
-            for name, host in self.world.hosts.items()
-            if host.node is not None and not host.paused
-        }
+    def _reports(self, what: str) -> dict[str, Any]:
+        return {name: getattr(node.inspection, what)() for name, node in self._responsive().items()}
 
     # --- clients ----------------------------------------------------------------------------------
 
@@ -209,9 +218,8 @@ class Ring(SimulatedCluster, Clock):
         self._names[unique] = 1
         self._names[name] = max(number, 1)
         rng = random.Random(f"{self.seed}/client/{unique}")
-        return LoggingCaller(
-            unique, self, rng, options.via, options.max_in_flight, options.max_queued_bytes
-        )
+        limits = options.max_in_flight, options.max_queued_bytes
+        return LoggingCaller(unique, self, rng, options.via, *limits, options.site)
 
     @property
     def url(self) -> str:

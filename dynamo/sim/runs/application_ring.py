@@ -19,30 +19,37 @@ a generated fault ends.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 from difflib import get_close_matches
 from typing import Any, NamedTuple
+
+import msgspec
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.config import DEFAULT_SITE, Config, check_site_name
+from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.failures.nemesis import Nemesis
-from dynamo.sim.hardware.machine import NEVER_MS
-from dynamo.sim.hardware.network import Network, NetworkConditions, across
+from dynamo.sim.hardware.machine import NEVER_MS, Host
+from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
 
 NODES_MAX = 20
 SETTLE_MS = 300  # time for all nodes to hear from each other after starting
 WINDOW_MS = 500  # faults are generated one window of this length at a time
 READY_MS = 3_000  # as in `dynamo.local`; with a peer down, some partitions may be unable to sync
 LOG_LINES_MAX = 40_000
+RTT_S_MAX = 2
+OPERATOR = b"(operator)"  # the client token of `_World.command`
 
 # The same as in `dynamo.local`, so that a failed node is detected as quickly.
 SETTINGS = {
@@ -118,9 +125,26 @@ def plan(faults: str | Sequence[str]) -> FaultPlan:
     return FaultPlan(kinds, 120, 1_000, CALM)
 
 
-def _config(nodes: object, settings: dict[str, Any]) -> Config:
-    if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
-        raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {nodes!r}")
+def _layout(nodes: int | None, sites: Mapping[str, int] | None, first: str) -> dict[str, str]:
+    """Return each node's site. Raises ConfigurationError for invalid counts or site names."""
+    if sites is None:
+        sites = {first: 3 if nodes is None else nodes}
+    elif not isinstance(sites, Mapping) or not sites:
+        raise ConfigurationError(f"sites must be like {{'eu': 3, 'us': 3}}, not {sites!r}")
+    for count in sites.values():
+        if type(count) is not int or not 1 <= count <= NODES_MAX:
+            raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {count!r}")
+    try:
+        places = [check_site_name(site) for site, count in sites.items() for _ in range(count)]
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
+    if nodes not in (None, len(places)):
+        raise ConfigurationError(f"nodes={nodes!r} differs from the {len(places)} nodes in sites")
+    return {f"n{number}": site for number, site in enumerate(places, 1)}
+
+
+def _config(nodes: int, settings: dict[str, Any]) -> Config:
+    """Validate the node settings. `nodes` is the size of the smallest site."""
     for name in settings:
         if name not in _NAMES:
             close = get_close_matches(name, _NAMES, 1)
@@ -145,6 +169,28 @@ class _World(World):
         super().__init__(*args, **more)
         self.held_down: dict[str, None] = {}
         self.held_still: dict[str, None] = {}
+        self._client_scheduler.tokens[OPERATOR.decode()] = OPERATOR
+        self._reply: m.Message | None = None
+
+    def command(self, name: str, verb: str, body: Mapping[str, Any]) -> dict[str, Any]:
+        """Have a node handle a CHANGE request at once, and return the reply. Raises Refusal."""
+        host, sender = self.hosts[name], OPERATOR.decode()
+        request = m.Change(1, READY_MS, verb, msgspec.json.encode(dict(body)))
+        host.queue.append((sender, Frame(sender, 0, self.now_ms, [request])))
+        self._turn(host)
+        reply, self._reply = self._reply, None
+        if not isinstance(reply, m.Changed):
+            raise Refusal(f"{name} did not accept {verb!r}")
+        result: dict[str, Any] = msgspec.json.decode(reply.body)
+        if not reply.done:
+            raise Refusal(result["error"], result["try"])
+        return result
+
+    def _send(
+        self, host: Host, node: Node, outbox: list[tuple[Any, m.Message]], clock_ms: int
+    ) -> None:
+        self._reply = next((message for to, message in outbox if to is OPERATOR), None)
+        super()._send(host, node, [x for x in outbox if x[0] is not OPERATOR], clock_ms)
 
     def start(self, name: str) -> None:
         if name not in self.held_down:
@@ -180,16 +226,23 @@ class LoggingCaller(Caller):
         via: str = "",
         max_in_flight: int = 10_000,
         max_queued_bytes: int = 64 << 20,
+        site: str = "",
     ) -> None:
         super().__init__(name, cluster.world, rng)
-        seeds = list(self.world.addresses)
-        rng.shuffle(seeds)
+        site_of = self.world.network.sites
+        location = site or site_of.get(via) or cluster._oldest_site()
+        cluster._place([name], location)
+        nodes = list(cluster.nodes)
+        rng.shuffle(nodes)
+        nodes.sort(key=lambda node: site_of.get(node) != location)
+        seeds = [self.world.address_of[node] for node in nodes]
         self.engine = Engine(
             seeds,
             rng,
             via=self.world.address_of.get(via, via),
             max_in_flight=max_in_flight,
             max_queued_bytes=max_queued_bytes,
+            site=site,
         )
         self._calls = cluster.calls
         self._closed = False
@@ -248,32 +301,77 @@ class SimulatedCluster:
 
     def __init__(
         self,
-        nodes: int = 3,
+        nodes: int | None = None,
         *,
+        sites: Mapping[str, int] | None = None,
+        rtt: float = 0.04,
         seed: int = 0,
         faults: str | Sequence[str] = "none",
         **node_options: Any,
     ) -> None:
-        config = _config(nodes, node_options)
+        site_of = _layout(nodes, sites, node_options.get("first_site", DEFAULT_SITE))
+        first = site_of["n1"]
+        if node_options.setdefault("first_site", first) != first:
+            raise ConfigurationError(f"first_site must be {first!r}, the first of sites")
+        smallest = min(Counter(site_of.values()).values())
+        config = _config(smallest, node_options)
+        if type(rtt) not in (int, float) or not 0 <= rtt <= RTT_S_MAX:
+            raise ConfigurationError(f"rtt must be 0 to {RTT_S_MAX} seconds, not {rtt!r}")
         if type(seed) is not int:
             raise ConfigurationError(f"seed must be a whole number, not {seed!r}")
         self.seed = seed
         self.faults = faults
-        self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
+        self.nodes = list(site_of)
         self.calls: list[tuple[int, str, Op, bool]] = []  # time, client, operation, finished
         self._plan = plan(faults)
         self._rng = random.Random(f"{seed}/stage")
         self._cut: list[tuple[str, str]] = []
+        self._group_of: dict[str, int] = {}  # node -> its set in `partition`
+        self._cut_sites: list[str] = []
         self._injecting = False
+        self._is_open = False
+        self._layout = f"nodes={len(site_of)}" if sites is None else f"sites={sites}, rtt={rtt}"
         network = Network(random.Random(f"{seed}/network"), CALM)
-        self.world = _World(seed, self.nodes, config, network, Oracle(), check_rows_every=1 << 30)
+        network.sites, network.site_delay_ms = site_of, round(rtt * 500)
+        founders = [name for name in site_of if site_of[name] == first]
+        self.world = _World(seed, founders, config, network, Oracle(), check_rows_every=1 << 30)
+        for name in self.nodes[len(founders) :]:
+            self.world.add_host(name)
         self.world.judges = []  # the application is under test, not the nodes
         self.world.logging = True
-        copies = min(config.n, nodes)
+        copies = min(config.n, smallest)
         self._nemesis = Nemesis(self.world, False, w=min(config.w or quorum(copies), copies))
 
     def __repr__(self) -> str:
-        return f"dynamo.sim.Ring(nodes={len(self.nodes)}, seed={self.seed}, faults={self.faults!r})"
+        return f"dynamo.sim.Ring({self._layout}, seed={self.seed}, faults={self.faults!r})"
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise RuntimeError("this ring is not open: use it in a with block")
+
+    @property
+    def sites(self) -> dict[str, list[str]]:
+        """The nodes of each site, oldest site first."""
+        site_of = self.world.network.sites
+        sites = dict.fromkeys(site_of[name] for name in self.world.hosts if name in site_of)
+        members = {site: [x for x in self.nodes if site_of.get(x) == site] for site in sites}
+        return {site: names for site, names in members.items() if names}
+
+    def _nodes_of(self, site: str) -> list[str]:
+        if site not in self.sites:
+            raise ValueError(f"no site {site!r}; this ring has {', '.join(self.sites)}")
+        return self.sites[site]
+
+    def _responsive(self) -> dict[str, Node]:
+        """The nodes that are running and not paused."""
+        hosts = (self.world.hosts[name] for name in self.nodes)
+        return {host.name: host.node for host in hosts if host.node is not None and not host.paused}
+
+    def _oldest_site(self) -> str:
+        """The oldest site that is not retired, which clients without `site=` use."""
+        known = (site for node in self._responsive().values() for site in node.cluster.site_list())
+        names = (site.name for site in known if site.n and site.name in self.sites)
+        return next(names, self.world.config.first_site)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -290,9 +388,15 @@ class SimulatedCluster:
 
     def open(self) -> None:
         """Start the nodes, let them connect, and begin injecting faults."""
+        self._start_all()
+        self._begin_faults()
+
+    def _start_all(self) -> None:
         for name in self.nodes:
             self.world.start(name)
         self.world.run_until(SETTLE_MS)
+
+    def _begin_faults(self) -> None:
         if self._plan.kinds or self._plan.weather is not CALM:
             self._injecting = True
             self.world.network.weather = self._plan.weather
@@ -318,11 +422,11 @@ class SimulatedCluster:
         """Stop and revert the generated faults. Faults that the test injected remain."""
         if self._injecting:
             self._injecting = False
-            cut, self._cut = self._cut, []
+            self._cut = []
             self._nemesis.stop()
             self.world.record("fault", "no drawn faults from here on")
             self.world.network.weather = CALM
-            self._cut_off(cut)
+            self._update_links()
 
     # --- one node ---------------------------------------------------------------------------------
 
@@ -385,18 +489,14 @@ class SimulatedCluster:
             self.advance(0.02)
 
     def _is_ready(self, name: str) -> bool:
-        hosts = self.world.hosts
-        node = hosts[name].node
+        node = self.world.hosts[name].node
         if node is None:
             return False
         seen = node.detector.states()
         return node.ready and all(
-            seen[other] == "up" and host.node.detector.states()[name] == "up"
-            for other, host in hosts.items()
-            if other != name
-            and host.node is not None
-            and not host.paused
-            and (name, other) not in self._cut
+            seen.get(other) == "up" and peer.detector.states().get(name) == "up"
+            for other, peer in self._responsive().items()
+            if other != name and not self._is_cut(name, other)
         )
 
     # --- partitions -------------------------------------------------------------------------------
@@ -404,8 +504,8 @@ class SimulatedCluster:
     def partition(self, *sets: Iterable[str]) -> None:
         """Create a network partition: no message passes between the given sets of nodes.
 
-        Nodes that are not named form one further group. Replaces an earlier partition. Clients
-        reach every node, as they do in `dynamo.local`.
+        Nodes that are not named form one further group. Replaces an earlier partition or `cut_off`.
+        Clients reach every node, as they do in `dynamo.local`.
         """
         group_of: dict[str, int] = {}
         for number, names in enumerate(sets):
@@ -417,21 +517,45 @@ class SimulatedCluster:
         for name in self.nodes:
             groups.setdefault(group_of.get(name, -1), []).append(name)
         self._mend()
-        self._cut_off(across(list(groups.values())))
+        self._group_of = group_of
+        self._update_links()
         self.world.record("fault", "partition", "", 0, list(groups.values()))
+
+    def cut_off(self, site: str) -> None:
+        """Disconnect a site, with its clients, from all other sites until `heal`."""
+        self._nodes_of(site)
+        self._cut_sites.append(site)
+        self._update_links()
+        self.world.record("fault", "cut off", site)
 
     def heal(self) -> None:
         """Heal the network partition, and stop and revert all generated faults."""
         self.calm()
         self._mend()
 
-    def _cut_off(self, links: list[tuple[str, str]]) -> None:
-        self._cut = links
-        self.world.network.cut(links, False)
-
     def _mend(self) -> None:
         if self._cut:
-            world = self.world
-            world.post(world.network.mend(world.now_ms, self._cut, False))
-            self._cut = []
-            world.record("fault", "the partition is healed")
+            self.world.record("fault", "the partition is healed")
+        self._group_of, self._cut_sites = {}, []
+        self._update_links()
+
+    def _place(self, names: Iterable[str], site: str | None) -> None:
+        """Locate nodes or clients in a site, and apply the test's network partitions to them."""
+        if site is not None:
+            self.world.network.sites.update(dict.fromkeys(names, site))
+        self._update_links()
+
+    def _is_cut(self, name: str, node: str) -> bool:
+        """Whether the test has separated a node or client from a node."""
+        here, there = map(self.world.network.sites.get, (name, node))
+        if here != there and (here in self._cut_sites or there in self._cut_sites):
+            return True
+        return name in self.world.hosts and self._group_of.get(name) != self._group_of.get(node)
+
+    def _update_links(self) -> None:
+        world, earlier = self.world, self._cut
+        ends = [*world.hosts, *world.clients] if self._cut_sites or self._group_of else []
+        pairs = [(name, node) for name in ends for node in world.hosts if self._is_cut(name, node)]
+        self._cut = [*pairs, *((node, name) for name, node in pairs)]
+        world.network.cut(self._cut, False)
+        world.post(world.network.mend(world.now_ms, earlier, False))

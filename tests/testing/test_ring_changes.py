@@ -1,0 +1,117 @@
+"""The sites and membership changes of `dynamo.sim.Ring`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+import dynamo
+from dynamo.admin.ring_change import ChangeFailed
+from dynamo.sim import Ring
+
+TWO = {"eu": 3, "us": 3}
+DATA = {f"k{number}": number for number in range(20)}
+
+
+def rows(ring):
+    return {name: ring.world.hosts[name].node.replica.keys for name in ring.nodes}
+
+
+def test_nodes_join_leave_and_are_removed():
+    with Ring(nodes=3, partitions=4) as ring, ring.client() as kv:
+        kv.put_many(DATA).check()
+        assert ring.add_node(zone="b") == "n4"
+        assert rows(ring)["n4"] == 0
+        plan = ring.change([{"verb": "join", "node": "n4"}])
+        assert [node["zone"] for node in plan["nodes"]] == ["", "", "", "b"]
+        ring.leave("n1")
+        ring.kill("n2")
+        ring.remove("n2")
+        ring.wait_converged()
+        assert rows(ring) == {"n3": 20, "n4": 20}
+        assert ring.sites == {"default": ["n3", "n4"]}
+        assert ring.client().get_many(DATA).found == DATA
+        assert ring.add_node() == "n5"
+
+
+def test_invalid_changes_are_rejected_and_change_nothing():
+    with pytest.raises(RuntimeError, match="not open"):
+        Ring().set_replicas(2)
+    with Ring(sites={"eu": 2, "us": 1}, partitions=2) as ring:
+        for name, site in ("n1", None), ("a b", None), ("n9", "u s"):
+            with pytest.raises(ValueError, match="name"):
+                ring.add_node(name, site=site)
+        for call in ring.cut_off, ring.remove_site, lambda site: ring.set_replicas(2, site):
+            with pytest.raises(ValueError, match="no site 'ap'; this ring has eu, us"):
+                call("ap")
+        for call, *arguments in [
+            (ring.remove, "n1"),
+            (ring.leave, "n9"),
+            (ring.set_replicas, 2),
+            (ring.set_replicas, "2", "us"),
+            (ring.remove_site, "us"),
+        ]:
+            with pytest.raises(ChangeFailed):
+                call(*arguments)
+        assert ring.sites == {"eu": ["n1", "n2"], "us": ["n3"]}
+
+
+def test_a_change_that_cannot_finish_raises_at_its_timeout():
+    with Ring(nodes=3, partitions=4) as ring:
+        ring.kill("n1")
+        ring.kill("n2")
+        began = ring.now
+        with pytest.raises(ChangeFailed, match="not done after 8 s"):
+            ring.remove("n1", timeout=8)
+        assert 8 <= ring.now - began < 8.2
+
+
+def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
+    async def read(kv):
+        return await kv.get("where")
+
+    with Ring(sites=TWO, rtt=0.2, partitions=4) as ring:
+        earlier = ring.client(site="us")
+        ring.cut_off("us")
+        began = ring.now
+        earlier["where"], ring.client()["where"] = "us", "eu"
+        assert ring.client(via="n5")["where"] == "us"
+        assert ring.run(lambda kv: kv["where"], site="us") == ring.run_async(read, site="us")
+        assert ring.run_async(read, site="us") + ring.run_async(read) == ["us", "eu"]
+        assert ring.now - began < 0.3
+        ring.calm()
+        ring.advance(1)
+        assert ring.client(site="eu")["where"] == "eu"
+        ring.heal()
+        ring.wait_converged()
+        began = ring.now
+        assert sorted(earlier.read("where", sites=2).siblings) == ["eu", "us"]
+        assert 0.2 < ring.now - began < 0.25
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("faults", ["mild", "storm"])
+@pytest.mark.parametrize("seed", range(3))
+def test_sites_and_changes_lose_no_acknowledged_write_under_generated_faults(faults, seed):
+    acknowledged = {}
+
+    def write(site):
+        kv = ring.client(site=site)
+        for number in range(40):
+            with suppress(dynamo.DynamoError):
+                kv[f"{site}{number}"] = number
+                acknowledged[f"{site}{number}"] = number
+            ring.advance(0.1)
+
+    def grow(_):
+        ring.add_node(site="us")
+        ring.set_replicas(4, "us")
+
+    with Ring(sites=TWO, faults=faults, seed=seed, partitions=4) as ring:
+        ring.run(lambda _: write("eu"), lambda _: write("us"), grow)
+        ring.heal()
+        ring.wait_converged()
+        assert acknowledged
+        for site in TWO:
+            assert ring.client(site=site, merge=max).get_many(acknowledged).found == acknowledged
