@@ -68,3 +68,10 @@ def parse_level(text: str) -> int | str:
             f"{text!r} is not a consistency level: use a positive number, quorum or all"
         )
     return int(text)
+
+
+def parse_sites(text: str) -> int | str:
+    """Parse a number of sites, or all."""
+    if text != "all" and not re.fullmatch("[1-9][0-9]?", text):
+        raise ValueError(f"{text!r} is not a number of sites: use a value such as 2, or all")
+    return text if text == "all" else int(text)

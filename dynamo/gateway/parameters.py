@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from dynamo.client.parsing import parse_duration, parse_level
+from dynamo.client.parsing import parse_duration, parse_level, parse_sites
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import limits
@@ -59,6 +59,12 @@ def _level(description: str) -> Parameter:
     return Parameter(parse, schema, f"{description} A number must not exceed the ring's N.")
 
 
+def _sites(raw: bytes) -> int | str:
+    with suppress(ValueError):
+        return parse_sites(raw.decode("ascii"))
+    raise ValueError("a number of sites, or all")
+
+
 def _duration(description: str, most_s: int) -> Parameter:
     def parse(raw: bytes) -> float:
         try:
@@ -98,6 +104,12 @@ PARAMETERS = {
     "pr": _level("How many responses must come from primary replicas."),
     "w": _level("The write consistency level."),
     "pw": _level("How many acknowledgements must come from primary replicas."),
+    "sites": Parameter(
+        _sites,
+        {"type": "string", "pattern": "^([1-9]|1[0-6]|all)$"},
+        "How many sites must each meet the consistency level. It must not exceed the ring's sites, "
+        "and must be 1 for a listing or with `wait`.",
+    ),
     "sloppy": _flag("Whether fallback nodes count toward the consistency level."),
     "durable": _flag("Whether nodes must sync the write to disk before they acknowledge it."),
     "always_available": _flag(
@@ -125,7 +137,7 @@ PARAMETERS = {
     ),
 }
 # Those that become options of the client.
-READ_OPTIONS = ("r", "pr", "sloppy", "always_available", "timeout")
+READ_OPTIONS = ("r", "pr", "sites", "sloppy", "always_available", "timeout")
 OPTIONS = (*READ_OPTIONS, "w", "pw", "durable")
 
 

@@ -44,7 +44,7 @@ class ApiOperation(NamedTuple):
 
 _WATCH = (*READ_OPTIONS, "wait")
 _WRITE = (*OPTIONS, "ttl")
-_PAGE = ("prefix", "after", "limit", "values", "r", "timeout")
+_PAGE = ("prefix", "after", "limit", "values", "r", "sites", "timeout")
 # Available in buckets and in groups.
 _COMMON = (
     ApiOperation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,

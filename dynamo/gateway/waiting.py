@@ -37,6 +37,8 @@ async def conditional_get(
     `watch(state, changed)` waits indefinitely for a later state for which `changed` is true.
     """
     required = call.conditions()
+    if "wait" in call.query:
+        call.view._calls.check_local("a watch")
     state = await read()
     if required != conditions.NONE:
 

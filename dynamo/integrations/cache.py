@@ -183,7 +183,7 @@ class Cache:
 
     def clear(self) -> None:
         with request():
-            self._bucket.delete_all(self._prefix)
+            self._bucket.with_options(sites=1).delete_all(self._prefix)  # a scan covers one site
 
 
 def _is_expired(ttl: Ttl) -> bool:

@@ -22,13 +22,14 @@ from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.client.protocol.degrading import found_no_replica
+from dynamo.client.protocol.op import AnyRingOp
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt, web_session
 from dynamo.core.values.edits import SessionChange
 from dynamo.core.values.web_session import GRACE_MS, Field, Record, merge
 
 LARGE_BYTES = 64 << 10
-# A read of all replicas gets this fraction of the timeout, because a quorum read can follow it.
+# A read of all sites gets this fraction of the timeout, because a local read can follow it.
 ALL_REPLICAS_SHARE = 2
 
 
@@ -41,7 +42,11 @@ class Stored(NamedTuple):
 
 
 def read(
-    calls: CallContext, key: str, pr: Level | None = None, known: Record | None = None
+    calls: CallContext,
+    key: str,
+    pr: Level | None = None,
+    known: Record | None = None,
+    all_sites: bool = False,
 ) -> Flow[Stored]:
     """Read a session id and merge its siblings.
 
@@ -51,8 +56,13 @@ def read(
     if pr is not None:
         # Only with `always_available` can a logout succeed without any replica.
         flags = m.NO_HINTS if flags else 0
+    if all_sites:
         timeout = calls.options.timeout_ms / ALL_REPLICAS_SHARE / 1000
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(timeout), ReadArgs(pr, pr), flags)
+    if all_sites:
+        op = AnyRingOp(
+            m.Get, op.key, op.deadline_ms, replace(op.params, sites=m.ALL), tries=op.tries
+        )
     yield op
     if known is not None and found_no_replica(op):
         siblings, context = [known] if known != Record() else [], b""

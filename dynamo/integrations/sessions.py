@@ -5,7 +5,7 @@ them. `core.values.web_session` describes what is stored.
 
 Rotation copies a session to a new key, which the old key's revocation marker does not cover. Two
 links close that gap. A logout follows `successors` to ids that were issued during its request. If
-a rotation cannot check every replica for a logout, loads check the `unverified` old id instead.
+a rotation cannot check every replica in every site, loads check the `unverified` old id instead.
 
 Django rotates in the middle of a request, so the browser may still log out with the old id. The
 rotating request checks for that `late_logout` when it saves. After that, the old id has no effect
@@ -162,7 +162,7 @@ class WebSession:
         """Store the fields that this request changed, and renew the expiry. Raises SessionEnded."""
         changes = self._changes(data)
         for key in self._rotated_from:
-            if (yield from read(self._calls, key)).record.late_logout:
+            if (yield from self._has_late_logout(key)):
                 yield from self.revoke()
                 raise SessionEnded
         for left in reversed(range(SAVE_ATTEMPTS)):
@@ -273,7 +273,7 @@ class WebSession:
         for key in record.unverified:
             earlier = Record()
             try:
-                earlier = (yield from read(self._calls, key, "all")).record
+                earlier = (yield from read(self._calls, key, "all", all_sites=True)).record
                 record = replace(record, unverified=record.unverified - {key})
             except (QuorumUnavailable, QuorumTimeout):
                 with suppress(QuorumUnavailable, QuorumTimeout):
@@ -281,6 +281,12 @@ class WebSession:
             if earlier.revoked:
                 return replace(record, revoked=True)
         return record
+
+    def _has_late_logout(self, key: str) -> Flow[bool]:
+        """Check an id that this request has rotated, in all sites if they respond."""
+        with suppress(QuorumUnavailable, QuorumTimeout):
+            return (yield from read(self._calls, key, all_sites=True)).record.late_logout
+        return (yield from read(self._calls, key)).record.late_logout
 
     def _updated(self, record: Record, changes: Mapping[str, Field]) -> Record:
         """Apply changes to a record, drop its old removals, and renew its expiry."""

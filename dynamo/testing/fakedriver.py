@@ -63,6 +63,7 @@ _RING_IS = m.RingIs(
     ],
     b"\x03\x00\x00\x00\x01\x00\x02",
     [CONFIG.key_bytes_max, CONFIG.value_bytes_max, CONFIG.timeout_ms_max],
+    sites=[m.Site(CONFIG.first_site, len(NAMES), m.SERVING, NAMES)],  # any `sites` is accepted
 )
 
 

@@ -25,7 +25,7 @@ from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
 from dynamo.client.errors import QuorumUnavailable
-from dynamo.client.parsing import parse_duration, parse_level
+from dynamo.client.parsing import parse_duration, parse_level, parse_sites
 
 if TYPE_CHECKING:
     from dynamo.admin.progress import ProgressCallback
@@ -384,6 +384,12 @@ ALWAYS_AVAILABLE = click.option(
     default=None,
     help="If the ring's default quorum is unreachable, use the nodes that respond and mark the "
     "result as degraded. Default: the URL's always_available, or off.",
+)
+SITES = click.option(
+    "--sites",
+    type=parse_sites,
+    metavar="N",
+    help="Sites that must each meet the consistency level: a number or all. Default: 1.",
 )
 GROUP = click.option(
     "-g",

@@ -10,7 +10,16 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import ALWAYS_AVAILABLE, BUCKET, GROUP, KEY, Level, Shell, command
+from dynamo.cli.common.shared import (
+    ALWAYS_AVAILABLE,
+    BUCKET,
+    GROUP,
+    KEY,
+    SITES,
+    Level,
+    Shell,
+    command,
+)
 from dynamo.client.formatting import (
     duration_text,
     entry_text,
@@ -53,6 +62,7 @@ EXPLAIN = click.option("--explain", is_flag=True, help="Print a trace of the req
 @BUCKET
 @GROUP
 @R
+@SITES
 @SLOPPY
 @ALWAYS_AVAILABLE
 @EXPLAIN
@@ -89,6 +99,7 @@ def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any
 @BUCKET
 @GROUP
 @R
+@SITES
 @SLOPPY
 @ALWAYS_AVAILABLE
 def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> int:

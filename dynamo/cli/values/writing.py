@@ -24,6 +24,7 @@ from dynamo.cli.common.shared import (
     DURATION,
     GROUP,
     KEY,
+    SITES,
     Level,
     Shell,
     command,
@@ -98,6 +99,7 @@ DURABLE = click.option(
     "--blind", is_flag=True, help="Write without a context, keeping existing values as siblings."
 )
 @W
+@SITES
 @SLOPPY
 @DURABLE
 @ALWAYS_AVAILABLE
@@ -142,6 +144,7 @@ def put(
 @CONTEXT
 @IF_MATCH
 @W
+@SITES
 @SLOPPY
 @DURABLE
 @ALWAYS_AVAILABLE
@@ -166,6 +169,7 @@ def delete(shell: Shell, key: Key, bucket: str | None, token: str | None, **leve
 @BUCKET
 @GROUP
 @W
+@SITES
 @click.option("--ttl", type=DURATION, metavar="TIME", help="Expire after TIME: 30s, 10m, 24h.")
 def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **options: Any) -> int:
     """Store VALUE only if KEY has no value.
@@ -213,6 +217,7 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
 @GROUP
 @CONTEXT
 @W
+@SITES
 @DURABLE
 @ALWAYS_AVAILABLE
 def resolve(

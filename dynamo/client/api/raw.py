@@ -101,11 +101,15 @@ class Raw:
     __slots__ = ("_calls", "_driver", "_params", "_write")
 
     def __init__(
-        self, client: Bucket[Any], w: Level | None = None, durable: bool | None = None
+        self,
+        client: Bucket[Any],
+        w: Level | None = None,
+        durable: bool | None = None,
+        sites: Level | None = None,
     ) -> None:
         self._calls = client._calls
         self._driver = client._driver
-        self._write = WriteArgs(w=w, durable=durable)
+        self._write = WriteArgs(w=w, durable=durable, sites=sites)
         self._params = self._calls.put_params(self._write)
 
     # --- all keys -----------------------------------------------------------------------------

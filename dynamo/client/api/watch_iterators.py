@@ -53,6 +53,7 @@ class _Watch(Generic[T]):
         from dynamo.client.watching.watcher import Watcher  # most programs never need it
 
         calls = bucket._calls
+        calls.check_local("a watch")
         if key is None and not calls.group_prefix:
             raise WrongType(
                 "watch() needs a key or a group: a whole bucket cannot be watched",

@@ -12,12 +12,12 @@ import msgspec
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.node_requests import status_request
+from dynamo.client.calls.node_requests import WHOLE_RING, status_request
 from dynamo.client.calls.responses import response_of
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import seconds_ms
 from dynamo.client.protocol.op import PAUSE, Op
-from dynamo.client.protocol.params import ChangeParams, RingParams, StatusParams
+from dynamo.client.protocol.params import ChangeParams, StatusParams
 from dynamo.core.base import messages as m
 
 ROUND_MS = 100  # timeout per node; a node that is down gets the change when it returns
@@ -76,7 +76,7 @@ def _wait_for_members(
 
     Those are the ones that do not respond, or that `source`, which made the change, reports down.
     """
-    ring = Op(m.Ring, b"", until, RingParams())
+    ring = Op(m.Ring, b"", until, WHOLE_RING)
     yield ring
     now_ms = ring.ended_ms
     waiting = [name for name, *_ in ring.response.members] if ring.response is not None else []

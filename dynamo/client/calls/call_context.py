@@ -232,6 +232,13 @@ class CallContext:
             params = params.with_flags(flags)
         return Op(m.Get, full, until, params, m.CAUSAL, b"", options.tries)
 
+    def get_before(self, put: PutParams, full: bytes, until: int, flags: int) -> Op:
+        """Build the get on which a put depends. It covers as many sites as the put."""
+        if put.sites == self.options.sites:
+            return self.get_op(full, until, flags=flags)
+        sites = "all" if put.sites == m.ALL else put.sites or 1
+        return self.get_op(full, until, ReadArgs(sites=sites), flags)
+
     def fresh(self, full: bytes, op: Op) -> Flow[Op]:
         """Return the finished get `op`, or a retry of it if it is too stale for the session."""
         if self.session is None:
@@ -281,6 +288,14 @@ class CallContext:
 
     # --- scans and ranges ---------------------------------------------------------------------
 
+    def check_local(self, what: str) -> None:
+        """Reject `sites` for a call that can use only the client's own site."""
+        if self.options.sites:
+            raise ConfigurationError(
+                f"{what} covers only the client's site, so it cannot be used with sites=",
+                hint="Set sites=1 for this call, as in with_options(sites=1)",
+            )
+
     def scan(
         self, prefix: Key, after: str | None = None, r: Level | None = None, partial: bool = False
     ) -> ScanWalk:
@@ -296,6 +311,7 @@ class CallContext:
         self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
     ) -> ScanWalk:
         """Start a scan of all full keys that begin with `match`, whatever their bucket."""
+        self.check_local("a scan")
 
         def get(full: bytes, count: int | None) -> Op:
             return self.get_op(full, self.deadline_ms(), ReadArgs(r if count is None else count))
@@ -313,6 +329,7 @@ class CallContext:
 
     def range(self, span: m.Span, limit: int | None, read: ReadArgs) -> RangeWalk:
         """Start a range read of this group."""
+        self.check_local("a range")
         if not self.group_prefix:
             raise WrongType(
                 "range() needs a group, because a bucket's other keys have no order",

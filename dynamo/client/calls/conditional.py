@@ -192,7 +192,7 @@ def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | N
     target = target._replace(params=target.params.with_flags(flags))
     try:
         while True:
-            op = calls.get_op(full, target.until, flags=flags)
+            op = calls.get_before(target.params, full, target.until, flags)
             op.ticket = ticket
             yield op
             read: m.GetOk = response_of((yield from calls.fresh(full, op)))

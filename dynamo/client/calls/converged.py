@@ -1,4 +1,4 @@
-"""`wait_converged`: checks that all replicas agree by querying every node.
+"""`wait_converged`: checks that all replicas agree by querying every node of every site.
 
 The ring has converged when every node has responded, no hints are pending, and all replicas of each
 partition report the same Merkle root. This covers writes acknowledged before the call:
@@ -22,10 +22,9 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any
 
-from dynamo.client.calls.node_requests import report_of, ring_request, status_request
+from dynamo.client.calls.node_requests import WHOLE_RING, report_of, ring_request, status_request
 from dynamo.client.errors import AccessDenied, ClientClosed, NotConverged
 from dynamo.client.protocol.op import PAUSE, Op
-from dynamo.client.protocol.params import RingParams
 from dynamo.core.base import messages as m
 
 FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 20, 250
@@ -166,7 +165,7 @@ class Convergence:
 
     def wait(self) -> Rounds:
         """Poll in rounds. Raises NotConverged, or ConnectionFailed if no node responds."""
-        (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, RingParams())])
+        (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, WHOLE_RING)])
         if first.response is None:
             raise first.error
         began_ms = first.started_ms

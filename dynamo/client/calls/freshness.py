@@ -3,8 +3,8 @@
 Tombstones are eventually purged (see `core.tombstones`), after which a replica responds as if the
 key never existed. If a read stays stale, the client therefore asks the nodes about the missing
 versions. They are gone if a node recorded their purge (see `core.rows.retired_actors`), or else if
-every node responds and none has them in a row or hint. One final read is then accepted without
-them: a hint that was in flight during the check has arrived by then.
+every node of every site responds and none has them in a row or hint. One final read is then
+accepted without them: a hint that was in flight during the check has arrived by then.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.node_requests import report_of, status_request
+from dynamo.client.calls.node_requests import WHOLE_RING, report_of, status_request
 from dynamo.client.errors import ConfigurationError, StaleRead
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.outcomes import shown_key
-from dynamo.client.protocol.params import GetParams, RingParams
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.crdt import merge_contexts
@@ -50,7 +50,7 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         return AcceptedRead(op)
     full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
-    as_asked, all_owners = op.params, GetParams(m.ALL, m.ALL)
+    as_asked, all_owners = op.params, GetParams(m.ALL, m.ALL, sites=op.sites)
     params, pause_ms = all_owners, PAUSE_MS_MIN
     round_trips_ms = 3 * (op.ended_ms - op.asked_ms)  # on a slow link, a share may be too short
     cause = "the nodes with the newer version are unreachable"
@@ -132,10 +132,12 @@ class _PurgeCheck:
 
     def _ask_others(self, asked: list[str]) -> Flow[bool]:
         """Ask the remaining nodes, and return whether none of them has the missing versions."""
-        ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), RingParams()))
+        ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), WHOLE_RING))
         if ring is None:
             return False
         for name, *_ in ring.members:
+            if not self._lacks(self._stored) and len(ring.sites) > 1:
+                break  # they are on their way, and asking the other nodes would take longer
             if name not in asked and self._is_complete and not self._is_proven:
                 yield from self._ask(name)
         return self._is_proven or (self._is_complete and bool(self._lacks(self._stored)))

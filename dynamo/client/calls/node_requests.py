@@ -1,4 +1,4 @@
-"""Requests for the status or ring of one particular node. With `via=`, that node relays them."""
+"""Requests for the status or ring of one node. With `via=` or to another site, they are relayed."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from dynamo.client.protocol.op import Op, Relayable
 from dynamo.client.protocol.params import RingParams, StatusParams
 from dynamo.core.base import messages as m
 
+WHOLE_RING = RingParams(site=m.ALL_SITES)
+
 
 def ring_request(node: str, deadline_ms: int) -> Op:
-    """Ask a node for its ring. A `via` node before 0.5.0 returns its own instead."""
-    return Relayable(m.Ring, b"", deadline_ms, RingParams(node=node), pin=node, tries=1)
+    """Ask a node for all sites. A `via` node before 0.5.0 returns its own instead."""
+    return Relayable(m.Ring, b"", deadline_ms, RingParams(0, node, m.ALL_SITES), pin=node, tries=1)
 
 
 def status_request(node: str, query: str, deadline_ms: int, actors: Iterable[bytes] = ()) -> Op:

@@ -63,7 +63,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import full_key_of, leaf_of, partition_of_storage_key
 from dynamo.core.cluster import ring as rings
-from dynamo.core.quorum.levels import quorum
+from dynamo.core.quorum.levels import resolve_level
 
 PAGE_ROWS = 256  # per request, which a node handles in one step
 PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys read, and rows listed, per fetch
@@ -245,9 +245,8 @@ class ScanWalk:
         """
         assert self._ring is not None, "the ring is fetched first"
         n = owners or len(self._ring.owners[partition])
-        named = {m.DEFAULT: self._ring.r, m.QUORUM: quorum(n), m.ALL: n}
-        r = named.get(self._level, self._level)
-        return min(max(r, n - self._ring.w + 1), n)
+        r, w = self._ring.configured
+        return max(resolve_level(self._level, r, n), n - resolve_level(m.DEFAULT, w, n) + 1)
 
     # --- listing ------------------------------------------------------------------------------
 
@@ -502,7 +501,8 @@ class ScanWalk:
         A partial scan reads all remaining replicas, or the ring's R if none is down.
         """
         assert self._ring is not None, "the ring is fetched first"
-        return (self._few.get(partition) or self._ring.r) if self._partial else None
+        r = min(self._ring.r, len(self._ring.owners[partition]))
+        return (self._few.get(partition) or r) if self._partial else None
 
     def _unreadable(self, storage_key: bytes, error: Exception) -> Exception:
         """Convert a failed read into an error from which the scan can resume."""

@@ -399,7 +399,7 @@ def read_modify_write(
     """
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
     began = logical_time()
-    op = calls.get_op(full, until, flags=params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
+    op = calls.get_before(params, full, until, params.flags & (m.ALWAYS_AVAILABLE | m.MODIFY))
     op.ticket = ticket
     try:
         yield op

@@ -34,6 +34,7 @@ ASK_MS = 100
 REFRESH_MS = 1_000
 OLDER_MS, OLDER_RESPONSES = 10_000, 5  # both are needed before an older version is accepted
 HURRY_MS = 100  # the minimum time between RING requests, however many nodes fail
+CONFIRMING_NODES = 3
 
 
 class RingDiscovery:
@@ -41,6 +42,7 @@ class RingDiscovery:
 
     __slots__ = (
         "_asked_ms",
+        "_confirming_ms",
         "_heard",
         "_hurried",
         "_next",
@@ -48,6 +50,7 @@ class RingDiscovery:
         "_older_ms",
         "_outbox",
         "_via",
+        "confirmed_ms",
         "due_ms",
         "nodes",
         "ring",
@@ -60,6 +63,8 @@ class RingDiscovery:
         self.nodes = {node.address: node for node in self.seeds}
         self.ring: RoutingTable | None = None
         self.due_ms = NEVER_MS  # when the next seed is asked
+        self.confirmed_ms = -1  # when the latest request that a node has answered was sent
+        self._confirming_ms = -1
         self._via = via
         self._outbox = outbox
         self._heard: m.RingIs | None = None  # the ring's response, without its request number
@@ -76,6 +81,10 @@ class RingDiscovery:
             pinned = self.ring.by_name.get(self._via)
             return [pinned.address] if pinned is not None else []
         return [node.address for node in self.ring.nodes]
+
+    def healthy(self) -> list[NodeState]:
+        """The nodes at `addresses` that are not avoided."""
+        return [node for at in self.addresses() if not (node := self.nodes[at]).avoided]
 
     def add_seeds(self, addresses: Iterable[str]) -> None:
         """Add the addresses that are not seeds yet, and try them next."""
@@ -154,8 +163,7 @@ class RingDiscovery:
             for node in self.ring.nodes:
                 if not node.avoided:
                     return  # as nearly always
-        nodes = [self.nodes[address] for address in self.addresses()]
-        healthy = [node for node in nodes if not node.avoided]
+        healthy = self.healthy()
         if not healthy:
             self.ask(now_ms)
         elif self._hurried or waited_ms >= after_ms:
@@ -165,6 +173,13 @@ class RingDiscovery:
             self.ask(now_ms, inturn)
             if busy is not inturn:
                 self.probe(now_ms, busy)
+
+    def confirm(self, now_ms: int, since_ms: int) -> None:
+        """Ask a few members whether the ring is current, unless that was done since `since_ms`."""
+        if self.ring is not None and self._confirming_ms < since_ms:
+            self._confirming_ms = now_ms
+            for node in self.healthy()[:CONFIRMING_NODES] or self.seeds:
+                self.probe(now_ms, node)
 
     def seeds_and_members(self) -> list[NodeState]:
         """The seeds and all members, including those that `via` excludes."""
@@ -240,7 +255,9 @@ class RingDiscovery:
         return not all(member.avoided for member in ring.nodes)
 
     def _same(self, message: m.RingIs) -> bool:
-        """Whether a response without replica lists also has no changes to the members."""
+        """Whether a response without replica lists also has no changes to members, N or sites."""
         if self.ring is None or message.owners or message.version != self.ring.version:
             return False
-        return not message.members or self._heard is None or message.members == self._heard.members
+        if not message.members or (heard := self._heard) is None:
+            return True
+        return (message.members, message.n, message.sites) == (heard.members, heard.n, heard.sites)

@@ -21,7 +21,7 @@ replicas instead (but see `recent_writes`). Quorum reads go to several replicas 
 `direct_reads`). A node that has left the ring gets no new requests, and is forgotten when no
 response from it is outstanding (`release`). Nodes of another ring are avoided. If they have
 replaced the whole ring, all operations fail and the engine starts again with theirs (see
-`other_rings`).
+`other_rings`). The ring is that of one site (see `site_refusals`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -54,6 +54,7 @@ from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.routing import RequestRouter
+from dynamo.client.protocol.site_refusals import SiteRefusals
 from dynamo.client.protocol.waits import Waits
 from dynamo.client.protocol.wheel import NEVER_MS, TimerQueue
 from dynamo.core.base import frames
@@ -93,13 +94,14 @@ class Engine(RequestRouter):
         self._via = via
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
-        self._outbox = Outbox(site)
+        self._outbox = Outbox(m.SITE_OF + ("" if ":" in via else via) if via else site)
         self._discovery = RingDiscovery(seeds, via, self._outbox)
+        self._refusals = SiteRefusals(site, self._discovery)
         self._nodes = self._discovery.nodes
         self.outage = Outage(self._discovery)
         self._others = OtherRings([seed.address for seed in self._discovery.seeds], switch_ring)
         self._ops: dict[Op, None] = {}
-        self._parked: dict[Op, None] = {}  # until the ring is known
+        self._parked: dict[Op, None] = {}  # until the ring is known, or confirmed
         self._put_ids = rng.getrandbits(64) << 64
         self._hedges = Budget(*HEDGES)
         self._direct = DirectReads(self)
@@ -305,13 +307,15 @@ class Engine(RequestRouter):
             if not 0 < node.round_trip_ms <= took_ms:
                 node.round_trip_ms = took_ms or 1
             if op is None:
+                self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
                 self._learn(now_ms, node, message, tag)
                 continue
             op.open.remove(item)
             if op.kind is m.Wait:
                 self._waits.on_response(now_ms, op, message)
                 continue
-            node.latency_ms += (took_ms - node.latency_ms) / 8
+            if not op.sites:
+                node.latency_ms += (took_ms - node.latency_ms) / 8
             if type(message) is m.Failed:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)
@@ -324,15 +328,23 @@ class Engine(RequestRouter):
                 else:
                     op.coordinator = node.name
                     self.end(now_ms, op, response=message)
+                    if op.kind is m.Ring and self._is_newer(op):
+                        self._learn(now_ms, node, message, tag)  # a scan will ask its nodes next
             else:
                 self.stats["malformed"] += 1
                 op.uncertain = op.uncertain or op.kind is m.Put
                 self._retry(now_ms, op, 0)
 
+    def _is_newer(self, op: Op) -> bool:
+        """Whether a finished RING operation has returned a later version of the client's ring."""
+        ring = self.ring
+        return ring is not None and not op.params.site and op.response.version > ring.version
+
     def _refused(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> None:
         op.note(now_ms, node.name, f"refuses: {failed.text}")
-        if outcomes.lacks_groups(op, failed) and self._has_alternative(op, node):
-            op.tries += 1  # the node may be locked out, which only the others know
+        lacks_site = op.kind is m.Ring and failed.code == m.INVALID
+        if (lacks_site or outcomes.lacks_groups(op, failed)) and self._has_alternative(op, node):
+            op.tries += 1  # the node may be outdated or locked out, which only the others know
             self._discovery.refresh(now_ms)
             if not op.open:
                 self.route(now_ms, op, direct=False)
@@ -552,6 +564,9 @@ class Engine(RequestRouter):
 
     def _hedge(self, now_ms: int, op: Op) -> None:
         """Ask one more node for a slow read, if the budget allows and there is another."""
+        if op.sites:  # find out whether the node is down or waiting for another site
+            self._discovery.probe(now_ms, op.open[-1].node)
+            return
         if not self._hedges.allows() or op.pin or self._via:
             return  # only the pinned node may be asked, and it may have left the ring
         node = self._pick(now_ms, op)
@@ -571,7 +586,8 @@ class Engine(RequestRouter):
                 self._discovery.refresh(now_ms)
         if op.may_degrade and self._degradation.on_timeout(now_ms, op):
             return
-        if len(op.asked) < op.tries and not (alive and self._skips_retry()):
+        is_waiting = op.sites and op.open[-1].node.responded_ms > op.open[-1].sent_ms
+        if len(op.asked) < op.tries and not (is_waiting or (alive and self._skips_retry())):
             self.route(now_ms, op)
         else:
             self._wheel.add(op, op.deadline_ms)
@@ -583,6 +599,9 @@ class Engine(RequestRouter):
         why = outcomes.expired(
             op, now_ms, self.ring, nodes, self._discovery.responsive_seed(op.started_ms)
         )
+        if self.ring is None and self._refusals.has_refused(op.started_ms):
+            why = self._refusals.error(op)
+        outcomes.name_sites(op, self.ring, why)
         error = self._others.adapt_error(now_ms, op, why, self.ring_id.name, self._via)
         self.outage.expired(now_ms, op, error)
         self.end(now_ms, op, error=error)
@@ -677,7 +696,9 @@ class Engine(RequestRouter):
         op.retry_at_ms = due_ms
         if op.may_degrade:
             due_ms = max(self._degradation.probe_ms(op), now_ms + 1)
-        if op.kind is m.Get and (asked == 1 or op.open[-1].flags):
+        if op.sites:
+            due_ms = (now_ms + due_ms + 1) // 2
+        elif op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self._hedges.asked += 1
             slow_ms = now_ms + max(HEDGE_MS_MIN, int(HEDGE_LATENCIES * node.latency_ms))
             if slow_ms < due_ms:
@@ -704,11 +725,15 @@ class Engine(RequestRouter):
         w, pw = op.levels  # or r and pr
         # Both sizes are overestimates. `impossible` makes the exact check.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
-        if big or w > ring.n or pw > ring.n:
-            error = outcomes.impossible(op, ring, now_ms)
-            if error is not None:
+        is_unsupported = w > ring.n or pw > ring.n or (op.sites and not ring.sites)
+        if (big or is_unsupported) and (error := outcomes.impossible(op, ring, now_ms)):
+            if is_unsupported and self._discovery.confirmed_ms < op.started_ms:
+                self._parked[op] = None  # N may have been raised, or the nodes upgraded
+                self._wheel.add(op, op.deadline_ms)
+                self._discovery.confirm(now_ms, op.started_ms)
+            else:
                 self.end(now_ms, op, error=error)
-                return False
+            return False
         op.partition = partition_of(op.key, ring.partitions)
         if op.kind is m.Put:
             # Nodes remember put ids for twice the longest deadline: no retry may come later.
@@ -721,7 +746,7 @@ class Engine(RequestRouter):
     def _pick(self, now_ms: int, op: Op) -> NodeState:
         ring = self.ring
         assert ring is not None, "operations wait until the ring is known"
-        if op.pin or self._via:
+        if self._via or (op.pin and not (op.relayable and ring.is_remote(op.pin))):
             name = (self._via or op.pin) if op.relayable else (op.pin or self._via)
             return ring.pinned(name, self._nodes)
         if op.at_most_once and (op.open or op.maybe_applied):
@@ -745,6 +770,10 @@ class Engine(RequestRouter):
         """Process a RING response. The first one releases the parked operations."""
         # Compacted here, because such a response comes about once a second.
         self._latencies = self.metrics.compact()
+        if self._refusals.record(now_ms, node, message):
+            if self._refusals.is_final(now_ms, node):
+                self._leave_site(now_ms)
+            return
         try:
             is_changed = self._discovery.learn(now_ms, node, message)
         except Malformed:
@@ -753,7 +782,7 @@ class Engine(RequestRouter):
         if isinstance(message, m.RingIs):
             for down in self._discovery.avoid(now_ms, message.down):
                 self._shorten_attempts(now_ms, down)
-        if not is_changed:
+        if not is_changed and not (self._parked and self.ring):
             return
         if self.ring is None and isinstance(message, m.RingIs):
             self.ring_id = RingId(message.cluster, tag or self.tag)
@@ -765,6 +794,16 @@ class Engine(RequestRouter):
             for op in list(node.blocked_ops):
                 self.route(now_ms, op)  # do not wait for a node that has left
             self.release(node.address)
+
+    def _leave_site(self, now_ms: int) -> None:
+        """Fail the operations, and forget the ring so that the next one asks for it again."""
+        self._fail_each(
+            now_ms, list(self._ops if self.ring else self._parked), self._refusals.error
+        )
+        self._discovery.add_seeds(self.addresses())
+        self._discovery.reset()
+        self._refusals.clear()
+        self.ring = None
 
     def _shorten_attempts(self, now_ms: int, node: NodeState) -> None:
         """Time out the attempts on a node that is reported down, unless it responds shortly."""

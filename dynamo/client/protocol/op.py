@@ -99,6 +99,7 @@ class Op:
         "response",
         "retry_at_ms",
         "sent",
+        "sites",
         "size",
         "spread",
         "stalled_ms",
@@ -111,6 +112,7 @@ class Op:
 
     waits_for_dns = False  # whether it also waits for hosts whose names do not exist yet
     relayable = False  # whether it goes to the client's `via` node rather than to `pin`
+    requires_sites = True  # whether it fails if it has `sites`, which the nodes would ignore
 
     def __init__(
         self,
@@ -136,13 +138,17 @@ class Op:
         # applied (T4). Callers reset this for idempotent updates.
         self.at_most_once = False
         self.may_degrade = False  # see `degrading`
+        self.sites = 0  # of a get or put that waits for other sites
         if type(params) is PutParams:
+            self.sites = params.sites
             self.size += len(context) + len(params.payload)
             self.at_most_once = params.flags & (m.UPDATE | m.EDIT) == m.UPDATE
             if params.flags & m.ALWAYS_AVAILABLE:
                 self.may_degrade = not params.sites and is_degradable(params.w, params.flags)
-        elif type(params) is GetParams and params.flags & m.ALWAYS_AVAILABLE:
-            self.may_degrade = not params.sites and is_degradable(params.r, params.flags)
+        elif type(params) is GetParams:
+            self.sites = params.sites
+            if params.flags & m.ALWAYS_AVAILABLE:
+                self.may_degrade = not params.sites and is_degradable(params.r, params.flags)
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
@@ -232,11 +238,19 @@ class StartupOp(Op):
 
 
 class Relayable(Op):
-    """An operation whose message names its `pin`, so that a `via` node can relay it."""
+    """An operation whose message names its `pin`, so that another node can relay it."""
 
     __slots__ = ()
 
     relayable = True
+
+
+class AnyRingOp(Op):
+    """An operation whose `sites` may be ignored by nodes that do not support sites."""
+
+    __slots__ = ()
+
+    requires_sites = False
 
 
 class Attempt:

@@ -39,6 +39,7 @@ RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
 _NO_GROUPS = "not a full key"  # how releases before 0.4.0 reject a grouped key
 HANDSHAKE_FAILED = "the port is open, but the handshake failed"  # prefix of a connection failure
+NO_SITES = "sites need 0.5.0 or later on every node: upgrade first"
 NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
 OLD_READ = (
     "If the ring was recreated, a read made before then is of another ring: read the key again"
@@ -82,14 +83,16 @@ def _verb(op: Op) -> str:
     return {m.Get: "read", m.Scan: "scan", m.Range: "range"}.get(op.kind, "request")
 
 
-def _subject(op: Op) -> str:
+def subject(op: Op) -> str:
+    """Describe an operation, as the start of an error message."""
     if op.kind is m.Scan:
         return f"scan of partition {op.params.partition}"
     link = "to" if _verb(op) == "write" else "of"
+    sites = f" in {'all' if op.sites == m.ALL else op.sites} sites" if op.sites else ""
     if (group := shown_group(op.key)) is not None:
         key = f"{shown_key(op.key)!r} in " if groups.is_key(op.key) else ""
-        return f"{_verb(op)} {link} {key}group {group!r}"
-    return f"{_verb(op)} {link} {shown_key(op.key)!r}" if op.key else "request"
+        return f"{_verb(op)} {link} {key}group {group!r}{sites}"
+    return f"{_verb(op)} {link} {shown_key(op.key)!r}{sites}" if op.key else "request"
 
 
 def _facts(op: Op, now_ms: int) -> dict[str, Any]:
@@ -118,6 +121,8 @@ def _hint(op: Op) -> str | None:
 
 def _lower(op: Op) -> str:
     """Suggest the lowest consistency level, unless the operation already uses it."""
+    if op.sites:
+        return "sites=1 or "
     if op.levels[:1] == (1,):
         return ""
     return "r=1 or " if op.kind in (m.Get, m.Range) else "w=1 or "
@@ -133,7 +138,7 @@ def _elsewhere(op: Op) -> str:
 
 def _could_degrade(op: Op) -> bool:
     """Whether `always_available` is off, and would apply to this operation."""
-    if op.kind not in (m.Get, m.Put) or op.flags & m.ALWAYS_AVAILABLE:
+    if op.kind not in (m.Get, m.Put) or op.flags & m.ALWAYS_AVAILABLE or op.sites:
         return False
     # Only a read that precedes a conditional write takes a place in its key's queue.
     is_conditional = op.ticket is not None if op.kind is m.Get else op.flags & m.IF_SAME
@@ -162,7 +167,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
                 f"a key group needs 0.4.0 or later on every node, and {node.name} runs an older "
                 "version: upgrade first"
             )
-        return errors.ConfigurationError(f"{_subject(op)} was refused by {node.name}: {text}")
+        return errors.ConfigurationError(f"{subject(op)} was refused by {node.name}: {text}")
     facts = _facts(op, now_ms)
     facts.update(required=failed.required, received=failed.received)
     facts.update(coordinator=node.name, asked=len(failed.acked) + len(failed.silent))
@@ -170,7 +175,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
     if code == m.BAD_CONTEXT:
         facts["hint"] = OLD_READ
     if kind is not None:
-        return kind(f"{_subject(op)} was refused by {node.name}: {text}", **facts)
+        return kind(f"{subject(op)} was refused by {node.name}: {text}", **facts)
     kind = _NOTHING_DONE.get(code)
     if kind is None or op.maybe_applied:
         return _timeout(op, now_ms, node, failed)
@@ -182,7 +187,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
     if code == m.NO_REPLICA:
         facts["alive"] = failed.received
         facts["hint"] = "The key may exist on its replicas: try again later"
-    return kind(f"{_subject(op)} was refused by {node.name}: {text}; nothing was done", **facts)
+    return kind(f"{subject(op)} was refused by {node.name}: {text}; nothing was done", **facts)
 
 
 def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.QuorumTimeout:
@@ -193,7 +198,7 @@ def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.Q
     facts.update(required=needed, received=received, coordinator=node.name)
     facts["asked"] = len(parts)
     return errors.QuorumTimeout(
-        f"{_subject(op)} got {received} of {needed} responses in {now_ms - op.started_ms:,} ms "
+        f"{subject(op)} got {received} of {needed} responses in {now_ms - op.started_ms:,} ms "
         f"({'; '.join(parts) or failed.text})",
         hint=_hint(op),
         **facts,
@@ -219,7 +224,7 @@ def expired(
         return unreachable(op, now_ms, nodes, seed)
     asked = list(dict.fromkeys(node.shown for node in op.asked))
     return errors.QuorumTimeout(
-        f"{_subject(op)} got no response in {now_ms - op.started_ms:,} ms "
+        f"{subject(op)} got no response in {now_ms - op.started_ms:,} ms "
         f"(asked {', '.join(asked) or 'nodes whose connection broke'})",
         hint=_hint(op),
         required=required(op, ring),
@@ -278,7 +283,7 @@ def in_other_rings(rings: Mapping[str, RingId]) -> str:
 def wrong_ring(op: Op, now_ms: int, rings: Mapping[str, RingId], obstacle: str) -> errors.WrongRing:
     """The error for an operation that reached only `rings`, to which the client did not switch."""
     return errors.WrongRing(
-        f"{_subject(op)} failed: {in_other_rings(rings)}, so this client's ring may have been "
+        f"{subject(op)} failed: {in_other_rings(rings)}, so this client's ring may have been "
         f"recreated. The client has not switched, because {obstacle}",
         hint="Check the addresses. To use the other ring, connect again",
         **_facts(op, now_ms),
@@ -291,7 +296,7 @@ def switched(op: Op, now_ms: int, ring: RingId) -> errors.WrongRing:
     if op.binding is not None and (error := op.binding.error(ring, **facts)):
         return error
     error = errors.WrongRing(
-        f"{_subject(op)} was meant for another ring: {ring.name!r} has been recreated, and the "
+        f"{subject(op)} was meant for another ring: {ring.name!r} has been recreated, and the "
         "client has now switched to the new ring",
         hint="Try again, and first repeat any read that the call depends on",
         **facts,
@@ -316,7 +321,7 @@ def is_more_informative(failed: m.Failed, known: tuple[NodeState, m.Failed] | No
 def late(op: Op, now_ms: int) -> errors.QuorumTimeout:
     """The error for an operation whose deadline passed before it started."""
     return errors.DeadlineExceeded(
-        f"{_subject(op)} was not sent: its deadline had already passed",
+        f"{subject(op)} was not sent: its deadline had already passed",
         hint="The timeout includes earlier steps, such as a modify or merge function, or other "
         "code in a deadline block. Speed those up, or allow more time",
         **_facts(op, now_ms),
@@ -326,7 +331,7 @@ def late(op: Op, now_ms: int) -> errors.QuorumTimeout:
 def _stalled(op: Op, now_ms: int) -> errors.DeadlineExceeded:
     hint = "Check for a blocked event loop, a slow callback or signal handler, or a paused process"
     return errors.DeadlineExceeded(
-        f"{_subject(op)} timed out because the client could not run for {op.stalled_ms:,} of "
+        f"{subject(op)} timed out because the client could not run for {op.stalled_ms:,} of "
         f"{now_ms - op.started_ms:,} ms",
         hint=f"{errors.MAYBE_APPLIED}. {hint}" if op.maybe_applied else hint,
         **_facts(op, now_ms),
@@ -347,7 +352,7 @@ def oversized(op: Op, now_ms: int, limit: int) -> errors.OperationError:
 def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overloaded:
     """The error for an operation that exceeds this client's limits."""
     return errors.Overloaded(
-        f"{_subject(op)} was not sent: this client has {in_flight:,} operations with "
+        f"{subject(op)} was not sent: this client has {in_flight:,} operations with "
         f"{queued:,} bytes in flight",
         hint="Retry later, use put_many or get_many, or raise max_in_flight or max_queued_bytes",
         retry_after=0.01,
@@ -355,12 +360,24 @@ def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overl
     )
 
 
+def name_sites(op: Op, ring: RoutingTable | None, error: errors.DynamoError) -> None:
+    """In a ring with several sites, add those that an operation needed to its error's hint."""
+    if ring is not None and len(ring.sites) > 1:
+        silent = set(op.failure[1].silent if op.failure else ())
+        others = [site.name for site in ring.sites if op.sites and silent.intersection(site.nodes)]
+        text = f"The client uses the site {ring.site}"
+        text += f", and responses are missing from {', '.join(others)}" if others else ""
+        error.hint = ". ".join(filter(None, (text, error.hint)))
+
+
 def impossible(op: Op, ring: RoutingTable, now_ms: int) -> errors.DynamoError | None:
-    """Why the ring can never serve this operation, or None."""
+    """Why this ring cannot serve the operation, or None."""
+    if op.sites and op.requires_sites and not ring.sites:
+        return errors.ConfigurationError(f"{subject(op)} was not sent, because {NO_SITES}")
     for level in op.levels:
         if level > ring.n:
             return errors.ConfigurationError(
-                f"{_subject(op)} requires {level} responses, but the ring keeps {ring.n} "
+                f"{subject(op)} requires {level} responses, but the ring keeps {ring.n} "
                 f"replicas: choose 1 to {ring.n}, 'one', 'quorum' or 'all'"
             )
     key_bytes = groups.key_bytes(op.key) if op.key else 0

@@ -95,4 +95,4 @@ def _leading_overwrites(waiting: dict[Op, None]) -> list[Op]:
 
 
 def _options(put: Op) -> tuple[int, ...]:
-    return put.flags, put.params.sites, *put.levels
+    return put.flags, put.sites, *put.levels

@@ -25,6 +25,7 @@ class RoutingTable:
     __slots__ = (
         "by_name",
         "cluster",
+        "configured",
         "key_bytes_max",
         "locked_out",
         "n",
@@ -33,6 +34,8 @@ class RoutingTable:
         "partitions",
         "r",
         "readers",
+        "site",
+        "sites",
         "timeout_ms_max",
         "value_bytes_max",
         "version",
@@ -51,6 +54,8 @@ class RoutingTable:
         self.version = version = message.version
         self.n = n
         self.partitions = partitions = message.partitions
+        self.site, self.sites = message.site, message.sites
+        self.configured = message.r, message.w  # 0 is a quorum of a partition's current replicas
         self.r = message.r or quorum(n)
         self.w = message.w or quorum(n)
         if not members:
@@ -66,7 +71,7 @@ class RoutingTable:
         if not self.nodes:
             raise Malformed("a ring in which no node has an address")
         self.by_name = {node.name: node for node in self.nodes}
-        # The members that are too old for the ring's groups (see `server/locked_out`).
+        # The members that are too old for the ring's groups or sites (see `server/locked_out`).
         self.locked_out = [name for name, host, port, *_ in members if host and not port]
         self.owners: list[tuple[NodeState, ...]]
         if not message.owners and before is not None and before.version == version:
@@ -90,18 +95,24 @@ class RoutingTable:
         candidates = [node for node in (*self.owners[partition], *self.nodes) if node.address]
         return min(candidates, key=lambda node: (node.avoided, asked.count(node), node.blocked_ms))
 
+    def is_remote(self, name: str) -> bool:
+        """Whether a request for this node must be relayed, because it may be in another site."""
+        return len(self.sites) > 1 and name not in self.by_name
+
     def pinned(self, name: str, nodes: dict[str, NodeState]) -> NodeState:
         """The one node that may be asked, by its name or its address."""
         if name in self.locked_out:
             raise ConfigurationError(
-                f"this ring has key groups, and {name} runs a version before 0.4.0: upgrade it"
+                f"{name} runs a version that is too old for this ring's key groups, sites or "
+                "replication factor: upgrade it"
             )
         node = self.by_name.get(name) or nodes.get(name)
         if node is None and ":" in name:
             node = nodes[name] = NodeState(name)
         if node is None:
+            where = f"the site {self.site}" if len(self.sites) > 1 else "the ring"
             raise ConfigurationError(
-                f"via={name!r} is not a node of the ring, which has {', '.join(self.by_name)}"
+                f"via={name!r} is not a node of {where}, which has {', '.join(self.by_name)}"
             )
         return node
 
