@@ -106,7 +106,10 @@ class RingListing:
             [name, member.host if member else "", member.client_port if member else 0]
             for name, member in zip(listing.names, known, strict=True)
         ]
-        counts = {site.name: min(site.n, len(site.nodes)) for site in self._sites if site.n}
+        nodes = cluster.sites.split(table.names)
+        counts = {
+            x.name: min(x.n, len(nodes[x.name])) for x in self._sites if x.n and x.name in nodes
+        }
         n = max(1, counts.get(listing.site) or next(iter(counts.values()), table.n))
         is_known = request.known_version >= table.version and listing.is_stable
         is_supported = not self._why_unsupported()

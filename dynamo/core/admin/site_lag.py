@@ -14,7 +14,7 @@ When it changes, each node of the site reports no bound until anti-entropy has v
 (see `verification`). So does a node that has lost or refused a hint for another site.
 
 Invariant
-  S4  The bound is never too low. Bounds are combined only from all members of a site, with the
+  Z4  The bound is never too low. Bounds are combined only from all members of a site, with the
       same view; otherwise the last result ages. They are measured from the request, on the local
       monotonic clock, so they need no synchronised clocks.
 """

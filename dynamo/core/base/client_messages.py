@@ -310,10 +310,10 @@ class Failed(Answer, tag=19):
 
 
 class Site(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A site of the ring. `n` is its replication factor, and `nodes` are its members."""
+    """A site of the ring. `nodes` are its members, and removed nodes that are still replicas."""
 
     name: str
-    n: int
+    n: int  # the replication factor
     state: str
     nodes: tuple[str, ...]
 

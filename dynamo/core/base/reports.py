@@ -108,6 +108,7 @@ class Identity(TypedDict):
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
     refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects
     locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
+    release_needed: NotRequired[str]  # the oldest release that is not locked out
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 

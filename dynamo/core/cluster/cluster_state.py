@@ -375,12 +375,13 @@ class ClusterState:
         owning = self.sites.split([name for name, count in self._owned.items() if count])
         listed = []
         for site in self.sites.order:
-            n, nodes = self.factor(site).n, members.get(site, ())
-            if n and nodes:
+            n = self.factor(site).n
+            nodes = tuple(sorted({*members.get(site, ()), *owning.get(site, ())}))
+            if n and site in members:
                 state = m.FILLING if site in self.sites.filling else m.SERVING
             else:
                 state = m.RETIRING if site in owning else m.EMPTY
-            if n or nodes or site in owning:
+            if n or nodes:
                 listed.append(m.Site(site, n, state, nodes))
         return listed
 

@@ -5,11 +5,11 @@ those of one site, so a write may be on just W of them. Any rule that must overl
 count within the same site: of six replicas, four can exclude the two that acknowledged it.
 
 Invariants
-  S1  A vote needs a move quorum in each of a majority of the sites, so any two votes overlap.
-  S2  Each phase of a move is also confirmed by the site that changes, and the data is copied from
+  Z1  A vote needs a move quorum in each of a majority of the sites, so any two votes overlap.
+  Z2  Each phase of a move is also confirmed by the site that changes, and the data is copied from
       that site. A site's first replica is copied from every site, and the data of its last replicas
       is copied to every site. A move changes one site.
-  S3  An unsynced replica syncs with its own site. If that lacks enough synced replicas, it also
+  Z3  An unsynced replica syncs with its own site. If that lacks enough synced replicas, it also
       syncs with every other site. Otherwise a site that lost its disks while it was cut off would
       report its keys as missing.
 
@@ -157,7 +157,7 @@ def _share(sites: SiteMap, part: Names, needed: int, me: str = "") -> SiteShare:
 
 
 def vote_quorum(config: Config, sites: SiteMap, current: Names) -> SiteQuorum:
-    """The replicas that can decide a partition's next ownership record (S1)."""
+    """The replicas that can decide a partition's next ownership record (Z1)."""
     shares = [_move_share(config, sites, part) for part in sites.live(current).values()]
     return SiteQuorum((), shares, levels.quorum(len(shares)) if shares else 0)
 
@@ -173,7 +173,7 @@ def changed_site(sites: SiteMap, current: Names, next_owners: Names) -> str:
 
 
 def _affected(sites: SiteMap, current: Names, next_owners: Names) -> dict[str, Names]:
-    """The replicas of each site that takes part in a move (S2)."""
+    """The replicas of each site that takes part in a move (Z2)."""
     site, parts = changed_site(sites, current, next_owners), sites.live(current)
     if not sites.part(next_owners, site):
         return parts if site in parts else {}
@@ -183,7 +183,7 @@ def _affected(sites: SiteMap, current: Names, next_owners: Names) -> dict[str, N
 def confirm_quorum(
     config: Config, sites: SiteMap, current: Names, next_owners: Names
 ) -> SiteQuorum:
-    """The replicas that must know a move's phase before the move continues (S2)."""
+    """The replicas that must know a move's phase before the move continues (Z2)."""
     parts = _affected(sites, current, next_owners).values()
     required = [_move_share(config, sites, part) for part in parts]
     return vote_quorum(config, sites, current)._replace(required=required)
@@ -192,7 +192,7 @@ def confirm_quorum(
 def copy_quorums(
     config: Config, sites: SiteMap, current: Names, next_owners: Names, me: str
 ) -> list[SiteQuorum]:
-    """The replicas that the node `me` must sync with for a move, in consecutive stages (S2)."""
+    """The replicas that the node `me` must sync with for a move, in consecutive stages (Z2)."""
     parts, site = _affected(sites, current, next_owners), changed_site(sites, current, next_owners)
 
     def source(part: Names) -> SiteShare:
@@ -221,7 +221,7 @@ def can_move(
 def has_resynced(
     config: Config, sites: SiteMap, owners: Names, me: str, compared: Mapping[str, bool]
 ) -> bool:
-    """Return whether an unsynced replica has every acknowledged write again (S3).
+    """Return whether an unsynced replica has every acknowledged write again (Z3).
 
     `compared` maps each replica that it has synced with to whether that one was synced itself.
     """

@@ -119,7 +119,7 @@ def next_step(
 def next_owners(
     sites: SiteMap, current: Sequence[str], goal: Sequence[str], has_departed: NodePredicate
 ) -> tuple[str, ...]:
-    """Like `next_step`, but change one site (S2). A retired site loses all its replicas at once.
+    """Like `next_step`, but change one site (Z2). A retired site loses all its replicas at once.
 
     Sites grow before others shrink, except that a forcibly removed site is dropped first.
     """

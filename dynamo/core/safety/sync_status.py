@@ -3,7 +3,7 @@
 A replica that is new, wiped or has quarantined a record is unsynced and does not count toward R. It
 becomes synced after matching roots or completing a walk with max(R, N-W+1) other synced replicas,
 or with all the others. Every acknowledged write is on W replicas, so one of these has it. The peers
-must be synced because two wiped replicas also have equal roots. They are counted per site (S3). A
+must be synced because two wiped replicas also have equal roots. They are counted per site (Z3). A
 forcibly removed replica is not waited for, or this node could never vote to replace it.
 
 A peer reports its sync status with its roots and again with each page, because reading a page may

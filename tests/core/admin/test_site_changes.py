@@ -1,0 +1,272 @@
+"""Changing the replication factor, and adding, retiring and removing sites."""
+
+import pytest
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.base.spaces import META, RING
+from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.goals import target_owners
+from dynamo.core.cluster.releases import SITES
+from tests.core.admin.test_changes import refused
+from tests.support.ring_changes import commit, done, stage
+from tests.support.site_ring import SiteRing
+
+pytestmark = pytest.mark.thorough
+
+KEYS = [f"k{number}" for number in range(12)]
+
+
+def loaded(founders=3, **config):
+    hand = SiteRing(founders, **config)
+    for key in KEYS:
+        hand.put("n1", key, key, ms=5)
+    return hand
+
+
+def copies(hand):
+    return {len(hand.holders(key, key)) for key in KEYS}
+
+
+def set_bucket(hand, **properties):
+    return done(hand, "n1", "bucket", bucket=b"b".hex(), set=properties)
+
+
+def test_every_key_has_exactly_n_rows_after_each_change():
+    hand = loaded(5)
+    for count in 5, 2, 1, 3:
+        hand.stage_replicas(count)
+        hand.apply()
+        assert all(hand.read("n2", key) == [key] for key in KEYS)
+        hand.until(lambda count=count: copies(hand) == {count})
+        assert hand.ring("n3").n == hand.nodes["n3"].inspection.status()["ring"]["n"] == count
+
+
+def test_the_plan_shows_the_moves_and_what_a_lower_n_risks():
+    hand = loaded(5)
+    hand.stage_replicas(5)
+    plan = done(hand, "n1", "plan")
+    assert (plan["n"], plan["moves"], plan["lowered"]) == (5, 8, [])
+    assert plan["sites"] == [{"site": "eu", "n_now": 3, "n_after": 5, "nodes": 5}]
+    hand.stage_replicas(1)
+    (lowered,) = done(hand, "n1", "plan")["lowered"]
+    assert "the loss of 1 disk" in lowered
+
+
+@pytest.mark.parametrize(
+    ("config", "bucket", "count", "problem"),
+    [
+        ({"r": 2, "w": 2}, {}, 5, "r=2 and w=2"),
+        ({"r": 2, "w": 2}, {}, 4, "r=2 and w=2"),
+        ({"r": 1, "w": 3}, {}, 2, "w=3"),
+        ({}, {"r": 2}, 5, "r=2 and w=3"),
+        ({}, {"r": 3}, 2, "r=3"),
+        ({}, {"r": 1, "w": "all"}, 5, ""),
+        ({}, {"r": 1}, 5, ""),
+    ],
+)
+def test_levels_that_would_stop_overlapping_or_exceed_n_are_refused(config, bucket, count, problem):
+    hand = SiteRing(**config)
+    set_bucket(hand, **bucket)
+    hand.stage_replicas(count)
+    if problem:
+        assert problem in refused(hand, "n1", "plan")[0]
+        assert problem in refused(hand, "n1", "commit", plan="any")[0]
+    else:
+        assert done(hand, "n1", "plan")["n"] == count
+
+
+def test_a_bucket_level_follows_the_current_n():
+    hand = SiteRing(5)
+    hand.stage_replicas(5)
+    hand.apply()
+    assert set_bucket(hand, r=5)["r"] == 5
+    hand.finish()
+    refused(hand, "n1", "bucket", bucket=b"b".hex(), set={"r": 6})
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"verb": "replicas", "replicas": count} for count in (3, -1, 256, "5", 2.0, True, None)
+    ] + [
+        {"verb": "replicas", "replicas": 0, "site": "us"},
+        {"verb": "replicas", "replicas": 3, "site": "u s"},
+        {"verb": "replicas", "replicas": 3, "site": "x" * 33},
+        {"verb": "replicas", "replicas": 3, "site": ["us"]},
+        {"verb": "leave", "node": "n2", "site": "eu"},
+        {"verb": "remove", "site": "us", "force": True},
+        {"verb": "remove", "site": "eu", "force": True},
+    ],
+)  # fmt: skip
+def test_an_invalid_request_stages_nothing(body):
+    refused(SiteRing(), "n1", "stage", **body)
+
+
+@pytest.mark.parametrize(("site", "count"), [("eu", 0), ("us", 3)])
+def test_a_plan_needs_replicas_and_nodes_for_them(site, count):
+    hand = SiteRing()
+    hand.stage_replicas(count, site)
+    refused(hand, "n1", "plan")
+    assert done(hand, "n1", "clear", node=site)["staged"] == []
+
+
+@pytest.mark.parametrize("level", [SITES - 1, None])
+def test_both_features_wait_until_every_member_has_reported_support(level):
+    hand = SiteRing()
+    hand.launch("u1")
+    releases = hand.nodes["n1"].gossip.releases
+    hand.stage_replicas(2)
+    hand.kill("n3")
+    hand.run(5)
+    if level is None:
+        hand.stores["n1"].delete(META, b"releases")
+    else:
+        releases.heard("n3", level)
+    assert "n3" in refused(hand, "n1", "plan")[0]
+    assert "n3" in refused(hand, "n1", "stage", verb="join", node="u1", site="us")[0]
+    assert not hand.nodes["n1"].turn.has_sites
+
+
+def test_the_first_commit_marks_every_node_and_its_frames():
+    hand = SiteRing(first_site="default")
+    hand.stage_replicas(2)
+    hand.run(200)
+    assert not any(node.turn.has_sites for node in hand.nodes.values())
+    commit(hand, "n1")
+    n1, n2 = hand.nodes["n1"], hand.nodes["n2"]
+    n2.lineage.admit("n1", n1.lineage.stamp([m.Ping(1)]), hand.now)
+    assert n2.turn.has_sites
+    frame = frames.encode_frame(b"t" * 8, "n1", 1, 0, [m.Ping(1)], has_sites=True)
+    assert frame[2] == frames.SITES_VERSION
+    assert frames.decode_frame(frame, b"t" * 8, m.FROM_PEER)[3] == [m.Ping(1)]
+    hand.finish()
+    hand.kill("n3")
+    assert hand.start("n3").turn.has_sites
+
+
+def test_the_stored_first_site_and_founding_n_override_the_configuration():
+    hand = SiteRing(5)
+    hand.stage_replicas(5)
+    hand.apply()
+    edited = Config(n=5, first_site="us")
+    stored = fixed_settings.with_stored_n(edited, dict(hand.stores["n1"].scan(RING)))
+    assert (stored.n, stored.first_site) == (3, "eu")
+    for_n, for_site = fixed_settings.mismatches(edited, stored)
+    assert "dynamo cluster replicas" in for_n
+    assert 'first_site = "eu"' in for_site
+
+
+def test_abort_restores_the_count_and_resume_applies_it_again():
+    hand = loaded(5)
+    hand.stage_replicas(5)
+    task = commit(hand, "n1")["task"]
+    hand.run(8)
+    done(hand, "n1", "abort", task=task)
+    hand.finish()
+    hand.until(lambda: copies(hand) == {3})
+    done(hand, "n2", "resume", task=task)
+    hand.finish()
+    assert copies(hand) == {5}
+
+
+def test_conflicting_counts_on_two_sides_converge_on_one():
+    hand = loaded(5)
+    hand.isolate("n4", "n5")
+    for via, count in ("n1", 2), ("n4", 4):
+        hand.stage_replicas(count, via=via)
+        commit(hand, via)
+    hand.run(500)
+    hand.heal()
+    hand.until(lambda: copies(hand) == {4})
+    assert {node.cluster.factor("eu").n for node in hand.nodes.values()} == {4}
+
+
+def test_adding_a_site_moves_nothing_in_the_first_and_sends_each_row_once():
+    hand = loaded(4)
+    before = target_owners(hand.nodes["n1"].cluster)
+    hand.stage_site("us", nodes=4)
+    plan = done(hand, "n1", "plan")
+    assert plan["bytes"] == pytest.approx(3 * plan["bytes_between_sites"], abs=3)
+    hand.sent.clear()
+    hand.apply()
+    assert [names[:3] for names in target_owners(hand.nodes["n1"].cluster)] == before
+    crossing = [x for source, target, x in hand.sent if source[0] != target[0]]
+    assert sum(len(x.objs) for x in crossing if isinstance(x, m.KeysAre)) == len(KEYS)
+    assert copies(hand) == {6}
+
+
+def test_a_node_keeps_its_site_and_a_replacement_inherits_it():
+    hand = SiteRing()
+    hand.add_site("us")
+    hand.launch("x1")
+    assert "--site" in refused(hand, "n1", "stage", verb="join", node="x1")[0]
+    assert "SITE=COUNT" in refused(hand, "n1", "stage", verb="replicas", replicas=2)[0]
+    stage(hand, "n1", "replace", "u1", by="x1")
+    commit(hand, "n1")
+    assert "cannot move" in refused(hand, "n1", "stage", verb="join", node="u1", site="eu")[0]
+    assert hand.nodes["n1"].cluster.sites.of("x1") == "us"
+
+
+def test_retiring_a_site_hands_over_writes_that_it_had_not_sent():
+    hand = SiteRing(exchange_ms=600_000)
+    hand.add_site("us")
+    hand.run(1_500)
+    hand.lose = lambda source, target, x: (
+        isinstance(x, m.Replicate) and source[0] != target[0] and x.req != 0
+    )
+    hand.put("n1")
+    hand.stage_replicas(0, "eu")
+    commit(hand, "n1")
+    table = hand.nodes["u1"].table
+    hand.until(lambda: table.owners(hand.partition())[0][0] == "u")
+    assert len([name for name in hand.holders("v") if name[0] == "u"]) >= 2
+    hand.heal()
+    hand.finish()
+    assert hand.read("n1") == ["v"], "a node of a retired site forwards requests"
+    assert (hand.ring("n1").site, hand.ring("n1", "eu").code) == ("us", m.INVALID)
+
+
+def test_a_site_that_is_added_again_is_the_newest():
+    hand = SiteRing()
+    hand.add_site("us")
+    for count in 0, 3:
+        hand.stage_replicas(count, "eu")
+        hand.apply()
+    assert [site.name for site in hand.ring("n1").sites] == ["us", "eu"]
+    assert hand.ring("n1").site == "us"
+
+
+def test_a_destroyed_site_is_removed_by_force_from_the_other():
+    hand = loaded()
+    hand.add_site("us")
+    version = hand.ring("u1").version
+    for name in "n1", "n2", "n3":
+        hand.kill(name)
+    hand.run(600)
+    assert "--force" in refused(hand, "u1", "stage", verb="remove", site="eu")[0]
+    done(hand, "u1", "stage", verb="remove", site="eu", force=True)
+    assert "not sent to another site" in done(hand, "u1", "plan")["loss"]
+    hand.hold = lambda source, target, message: isinstance(message, m.Promise)
+    commit(hand, "u1")
+    listing = hand.ring("u1", known_version=version)
+    assert (listing.site, listing.version, bool(listing.owners)) == ("us", version, True)
+    hand.release()
+    hand.finish()
+    assert [site.name for site in hand.ring("u2").sites] == ["us"]
+    assert all(hand.read("u2", key) == [key] for key in KEYS)
+
+
+def test_a_wiped_and_isolated_site_does_not_report_missing_keys():
+    hand = loaded()
+    names = hand.add_site("us")
+    for name in names:
+        hand.kill(name)
+        hand.wipe(name)
+        hand.start(name)
+    hand.lose = lambda source, target, message: isinstance(message, m.Roots) and target[0] == "n"
+    hand.run(1_500)
+    assert hand.get("u1", KEYS[0], timeout_ms=50, ms=60).code == m.TIMED_OUT
+    hand.settle()
+    assert hand.read("u1", KEYS[0]) == [KEYS[0]]

@@ -1,0 +1,141 @@
+"""The bound on replication lag is never too low (Z4), and recovers."""
+
+import pytest
+
+from dynamo.core.base import messages as m
+from tests.support.ring_changes import commit, stage
+from tests.support.site_ring import SiteRing
+
+pytestmark = pytest.mark.thorough
+
+ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
+
+
+def two_sites(founders=3, **config):
+    hand = SiteRing(founders, **config)
+    hand.put("n1", "old", "other")
+    hand.add_site("us")
+    hand.until(lambda: is_current(hand))
+    return hand
+
+
+def is_current(hand):
+    lag = hand.lag()
+    return lag is not None and lag < 20
+
+
+def stop_rows(hand):
+    """Let everything but rows pass between the sites."""
+    hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, ROW_MESSAGES)
+
+
+def assert_covers_until_healed(hand, written_ms):
+    for _ in range(40):
+        hand.run(50)
+        assert not any(name[0] == "u" for name in hand.holders("v"))
+        lag = hand.lag()
+        assert lag is None or lag >= hand.now - written_ms
+    hand.heal()
+    hand.until(lambda: is_current(hand))
+    assert [name for name in hand.holders("v") if name[0] == "u"] == ["u1", "u2", "u3"]
+
+
+def put(hand, via="n1", **options):
+    assert isinstance(hand.put(via, ms=3, **options), m.PutOk)
+    return hand.now
+
+
+def test_a_ring_with_one_site_sends_no_polls():
+    hand = SiteRing()
+    assert hand.nodes["n1"].site_lag.report()["sites"] == {}
+    assert not any(isinstance(message, m.AskLag) for *_, message in hand.sent)
+
+
+def test_there_is_no_bound_for_a_site_that_lacks_partitions():
+    hand = SiteRing()
+    hand.stage_site("us")
+    hand.lose = lambda source, target, message: isinstance(message, m.Promise) and message.arc == 0
+    commit(hand, "n1")
+    hand.run(1_000)
+    assert hand.lag() is None
+
+
+def test_an_open_put_and_then_its_hint_hold_the_bound_back():
+    hand = two_sites()
+    stop_rows(hand)
+    written_ms = put(hand)
+    assert hand.lag("us", "eu") < 20
+    assert_covers_until_healed(hand, written_ms)
+
+
+@pytest.mark.parametrize("fault", ["restart", "wipe", "remove"])
+def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
+    hand = two_sites(4)
+    coordinator = hand.owners()[0]
+    stop_rows(hand)
+    written_ms = put(hand, coordinator)
+    hand.kill(coordinator)
+    if fault == "remove":
+        hand.run(600)
+        via = hand.owners()[1]
+        stage(hand, via, "remove", coordinator)
+        commit(hand, via)
+    else:
+        if fault == "wipe":
+            hand.wipe(coordinator)
+        hand.start(coordinator)
+    assert_covers_until_healed(hand, written_ms)
+
+
+def test_the_bound_covers_a_refused_hint():
+    hand = two_sites(hint_bytes_max=1)
+    stop_rows(hand)
+    hand.put("n1", "first", "other", ms=200)
+    written_ms = put(hand)
+    hand.run(200)
+    assert hand.nodes["n1"].stats["hints_refused"] == 3
+    lose, other = hand.lose, hand.full("other")
+    hand.lose = lambda source, target, x: lose(source, target, x) and getattr(x, "key", 0) != other
+    hand.until(lambda: not hand.nodes["n1"].hints.pending)
+    assert_covers_until_healed(hand, written_ms)
+
+
+def test_a_fallback_node_sends_its_hint_to_the_other_site_if_the_coordinator_is_lost():
+    hand = two_sites(4, exchange_ms=600_000)
+    coordinator, *others = hand.owners()[:3]
+    hand.isolate(*others, "u1", "u2", "u3")
+    hand.run(1_000)
+    put(hand, coordinator)
+    hand.kill(coordinator)
+    hand.wipe(coordinator)
+    hand.hold = lambda source, target, message: isinstance(message, m.Replicate)
+    hand.heal()
+    hand.start(coordinator)
+    hand.run(1_500)
+    assert not is_current(hand)
+    hand.release()
+    hand.until(lambda: is_current(hand))
+    assert [name for name in hand.holders("v") if name[0] == "u"] == ["u1", "u2", "u3"]
+
+
+def test_the_bound_recovers_after_a_restart_although_a_hot_key_never_matches():
+    hand = two_sites()
+    hand.hold = lambda source, target, x: source[0] != target[0] and isinstance(x, m.Replicate)
+    hand.put("n1", "first")
+    hand.kill("n2")
+    hand.start("n2")
+    for number in range(400):
+        delayed, hand.held = hand.held, []
+        hand.put("n1", str(number), ms=5)
+        hand.flying += delayed
+    assert hand.lag() < 50
+
+
+def test_the_surviving_site_keeps_ageing_the_last_bound():
+    hand = two_sites()
+    hand.run(300)
+    destroyed_ms = hand.now
+    for name in "n1", "n2", "n3":
+        hand.kill(name)
+    hand.run(2_000)
+    assert 0 <= hand.lag() - (hand.now - destroyed_ms) < 300
