@@ -21,6 +21,7 @@ TERMS = {
     "security": ["authentication", "TLS", "CURVE"],
     "upgrade": ["rolling upgrade", "public API"],
     "change-the-ring": ["rebalance", "decommission"],
+    "sites": ["data centre", "region", "replication lag"],
     "admin": ["rolling restart", "decommission", "drain"],
     "operate": ["monitoring", "troubleshooting", "rate limit"],
 }
