@@ -12,6 +12,10 @@ random, so one that never converges cannot block the others.
 Local changes are also pushed immediately to a few peers, which forward them to a few more. A change
 thus spreads in a few hops, and the periodic rounds catch what the pushes miss.
 
+Most gossip stays within a site. Only one round in OTHER_SITES_EVERY may go to another site, and each
+push goes to one of its nodes. Ownership records are not pushed there, because they change often and
+its replicas receive them from the driver of the move.
+
 A node without cluster state sends BUCKETS to every known peer and has the state after one round
 trip. Every node also does this at startup, to learn the latest boot that its peers have seen of it.
 
@@ -65,6 +69,7 @@ FIRST_PEERS = 16  # peers queried at once by a node that has no cluster state ye
 FIRST_RETRY_MS = 50
 HURRIED_MAX = 4
 NOT_UP_EVERY = 8  # one round in this many goes to a peer that is not up, and one to a seed
+OTHER_SITES_EVERY = 3
 GONE_ROUNDS = 10  # a departed node gossips this many times less often
 REFUSED_MS = 15_000  # how long a node with different settings is reported after its last message
 
@@ -205,6 +210,8 @@ class Gossip:
         peers = self._known_peers()
         if not peers:
             return ""
+        if up and len(self._cluster.sites.order) > 1 and self._rng.randrange(OTHER_SITES_EVERY):
+            peers = self._up_peers(is_near=True) or peers
         if up or self._detector.peers_not_up:
             for _ in range(4):  # the first attempt usually succeeds
                 name = self._rng.choice(peers)
@@ -242,8 +249,8 @@ class Gossip:
             self.stats["gossip_news_left_to_rounds"] += len(news)
             news.clear()
             return
-        receivers = self._sample_up(PUSH_PEERS)
-        if not receivers and self._known_peers():
+        near, far = self._sample_up(PUSH_PEERS, is_near=True), self._sample_up(1, is_near=False)
+        if not near and not far and self._known_peers():
             return  # keep the changes until a peer is up
         items: list[list[Any]] = []
         size = 0
@@ -255,14 +262,24 @@ class Gossip:
                     break
                 items.append([key, item])
             del news[key]
-        if items:
-            for name in receivers:
-                self._send_items(name, NEWS, items, [])
+        for names, sent in (near, items), (far, [item for item in items if item[0][0] != "r"]):
+            for name in names if sent else ():
+                self._send_items(name, NEWS, sent, [])
 
-    def _sample_up(self, count: int) -> list[str]:
-        peers = self._known_peers()
+    def _up_peers(self, is_near: bool) -> list[str]:
+        """Return the peers that are up, in this node's site or in the others."""
+        peers, sites = self._known_peers(), self._cluster.sites
+        if len(sites.order) > 1:
+            own = sites.of(self._cluster.name)
+            peers = [name for name in peers if (sites.of(name) == own) == is_near]
+        elif not is_near:
+            return []
         if self._detector.peers_not_up:
-            peers = [name for name in peers if self._detector.state(name) is UP]
+            return [name for name in peers if self._detector.state(name) is UP]
+        return peers
+
+    def _sample_up(self, count: int, is_near: bool) -> list[str]:
+        peers = self._up_peers(is_near)
         return peers if len(peers) <= count else self._rng.sample(peers, count)
 
     # --- incoming messages ------------------------------------------------------------------------
