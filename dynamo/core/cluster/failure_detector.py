@@ -262,7 +262,8 @@ class FailureDetector:
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
             if 0 <= sent_at_ms - peer.sent_ms <= late_ms:
-                self.clocks.record(sender, message.wall_ms, sent_at_ms)
+                one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
+                self.clocks.record(sender, message.wall_ms, sent_at_ms - one_way_ms)
         relay = self._relays.get(message.seq)
         if relay is not None and relay[2] == sender:
             requester, seq, target, due_ms = self._relays.pop(message.seq)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 
 import pytest
 
@@ -10,6 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.sim import Ring
 from tests.support.failure_detector import CONFIG, fast_detector
+from tests.support.manual_ring import ManualRing
 
 NOW_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
@@ -121,3 +123,15 @@ def test_node_an_hour_ahead_neither_expires_values_early_nor_wins_writes():
         ring.heal()
         ring.wait_converged()
         assert {bucket.get("k") for bucket in buckets.values()} == {b"later"}
+
+
+def test_distance_does_not_make_a_peers_clock_look_late():
+    hand = ManualRing(2, probe_ms=600, probe_timeout_ms=400, suspicion_ms=5_000)
+    in_transit = deque([[]] * 150)
+    for now_ms in range(hand.now, 8_000):
+        arrived, sent = in_transit.popleft(), []
+        for name, node in hand.nodes.items():
+            inbox = [(source, message, now_ms) for source, to, message in arrived if to == name]
+            sent += [(name, *out) for out in node.step(now_ms, inbox, NOW_MS + now_ms)]
+        in_transit.append(sent)
+    assert [node.turn.wall_ms for node in hand.nodes.values()] == [NOW_MS + now_ms] * 2
