@@ -89,9 +89,11 @@ class SiteLag:
         own = sites.of(self._me)
         view = self._view_of(own)
         if view != self._view:
-            self._own = {}
-        if view != self._view or any(sites.of(name) != own for name in hints.missed):
-            self._view = view
+            self._view, self._own = view, {}
+            self._exchange.verify(now_ms)
+        if not self._exchange.ready:
+            return  # the row of a lost hint may come back from another replica
+        if any(sites.of(name) != own for name in hints.missed):
             self._exchange.verify(now_ms)
         hints.missed.clear()
         held = [*map(sites.of, hints.pending), *self._exchange.verification.unverified_sites()]

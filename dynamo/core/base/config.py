@@ -10,15 +10,16 @@ import re
 from dataclasses import dataclass, fields
 
 DEFAULT_SITE = "default"
-SITE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,31}")
+SITE_NAME_MAX = 32
+SITE_NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{SITE_NAME_MAX - 1}}}")
 
 
 def check_site_name(name: object) -> str:
     """Return a valid site name. Raises ValueError."""
     if type(name) is not str or not SITE_NAME.fullmatch(name):
         raise ValueError(
-            "a site name must have 1 to 32 letters, digits, '.', '_' or '-', and start with a "
-            f"letter or digit, not {name!r:.50}"
+            f"a site name must have 1 to {SITE_NAME_MAX} letters, digits, '.', '_' or '-', and "
+            f"start with a letter or digit, not {name!r:.50}"
         )
     return name
 

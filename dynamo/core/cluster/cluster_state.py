@@ -157,6 +157,8 @@ class ClusterState:
         self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         self.sites = self.table.sites
         self.turn.has_sites = context.store.get(RING, SITES_IN_USE) is not None
+        # A list longer than n suggests sites. It may also mean that this node's n is wrong.
+        self._has_long_lists = False
         self._unknown_partitions = config.partitions
         self._owned: Counter[str] = Counter()  # current and future partitions per node
         # Non-members that still own partitions, because an aborted join is not fully undone.
@@ -402,9 +404,8 @@ class ClusterState:
         members = [member for member in map(self.member, names) if member is not None]
         if members != list(self.table.members.values()):
             self.table.set_members(members)
-        sites = self.sites = site_map(
-            self._config, self.desired_statuses, self.factors, self.turn.has_sites
-        )
+        in_use = self.turn.has_sites or self._has_long_lists
+        sites = self.sites = site_map(self._config, self.desired_statuses, self.factors, in_use)
         counts = {site: self.factor(site).n for site in (sites.of(self.name), *sites.order)}
         self.table.set_sites(self._config, sites, self.name, counts)
         self.membership_version += 1
@@ -626,8 +627,8 @@ class ClusterState:
         after = self.table.writers(partition)
         self._owned.subtract(before)
         self._owned.update(after)
-        if max(map(len, ownership.write_sets)) > self._config.n:
-            self.use_sites()
+        if not self._has_long_lists and max(map(len, ownership.write_sets)) > self._config.n:
+            self._has_long_lists = self._members_stale = True
         if any(self.status(name) == OUT for name in (*before, *after)):
             self._members_stale = True
         self.changed_partitions[partition] = None

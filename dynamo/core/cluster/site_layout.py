@@ -28,7 +28,7 @@ def factor_of(config: Config, factors: Factors, site: str) -> ReplicationFactor:
 def site_map(
     config: Config, statuses: Mapping[str, DesiredStatus], factors: Factors, in_use: bool
 ) -> SiteMap:
-    """Return the sites that these items describe. `in_use` is `Turn.has_sites`."""
+    """Return the sites that these items describe. Unless `in_use`, there is only one."""
     first = config.first_site
     nodes = {name: desired.site or first for name, desired in statuses.items()} if in_use else {}
     all_factors = {x: factor_of(config, factors, x) for x in (first, *factors, *nodes.values())}

@@ -6,7 +6,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import META, RING
-from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster import fixed_settings, ring
 from dynamo.core.cluster.goals import target_owners
 from dynamo.core.cluster.releases import SITES
 from tests.core.admin.test_changes import refused
@@ -270,3 +270,10 @@ def test_a_wiped_and_isolated_site_does_not_report_missing_keys():
     assert hand.get("u1", KEYS[0], timeout_ms=50, ms=60).code == m.TIMED_OUT
     hand.settle()
     assert hand.read("u1", KEYS[0]) == [KEYS[0]]
+
+
+def test_a_node_with_a_wrong_n_does_not_lock_out_earlier_releases():
+    hand = SiteRing(n=2)
+    node = hand.nodes["n1"]
+    node.cluster.adopt(0, ring.proposal(9, ring.STABLE, ("n1", "n2", "n3"), ()))
+    assert not node.turn.has_sites
