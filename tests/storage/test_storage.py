@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 from rocksdict import Options, Rdict
 
-from dynamo.core.base import spaces
-from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
+from dynamo.core.base import groups, spaces
+from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, RING, SITES_IN_USE
 from dynamo.storage import (
     MemoryStore,
     Store,
@@ -450,13 +450,25 @@ def test_the_directory_of_another_node_is_refused(
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()  # the refusal left it unlocked
 
 
+def test_the_format_rises_with_the_features_in_use_and_never_falls(tmp_path: Path) -> None:
+    formats = []
+    for space, key in (META, b"other"), (RING, SITES_IN_USE), (META, groups.IN_USE):
+        store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
+        store.put(space, key, b"1")
+        store.close()
+        store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
+        formats.append(json.loads(store.get(META, b"store.identity") or b"")["format"])
+        store.close()
+    assert formats == [1, 3, 3]
+
+
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     identity = json.loads(store.get(META, b"store.identity") or b"")
-    store.put(META, b"store.identity", json.dumps({**identity, "format": 3}).encode())
+    store.put(META, b"store.identity", json.dumps({**identity, "format": 4}).encode())
     store.close()
     with pytest.raises(
-        StoreMismatch, match=r"format 3, but this version reads only up to 2.*newer"
+        StoreMismatch, match=r"format 4, but this version reads only up to 3.*newer"
     ):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 

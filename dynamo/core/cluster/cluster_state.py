@@ -81,6 +81,7 @@ from dynamo.core.cluster.ring import (
     legacy_owners,
 )
 from dynamo.core.cluster.site_layout import factor_of, site_map
+from dynamo.core.quorum.sites import SiteMap
 
 # One or two conflicting claims can be old records from before this node lost its disk. Repeated
 # claims come from another process, started from a copy of this node's configuration file.
@@ -155,8 +156,6 @@ class ClusterState:
         self.block_reasons: dict[str, str] = {}
         self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
         self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
-        self.sites = self.table.sites
-        self.turn.has_sites = context.store.get(RING, SITES_IN_USE) is not None
         # A list longer than n suggests sites. It may also mean that this node's n is wrong.
         self._has_long_lists = False
         self._unknown_partitions = config.partitions
@@ -196,6 +195,7 @@ class ClusterState:
     # --- loading and bootstrapping ----------------------------------------------------------------
 
     def _load(self) -> None:
+        self.turn.has_sites = self.store.get(RING, SITES_IN_USE) is not None
         if self.confirmed and self.store.get(RING, fixed_settings.KEY) is None:
             fixed_settings.store(self.store, self._config)
         for key, value in list(self.store.scan(RING)):
@@ -367,6 +367,11 @@ class ClusterState:
             if desired.status == IN
         }
 
+    @property
+    def sites(self) -> SiteMap:
+        """The site of each node."""
+        return self.table.sites
+
     def factor(self, site: str) -> ReplicationFactor:
         """Return a site's replication factor."""
         return factor_of(self._config, self.factors, site)
@@ -405,7 +410,7 @@ class ClusterState:
         if members != list(self.table.members.values()):
             self.table.set_members(members)
         in_use = self.turn.has_sites or self._has_long_lists
-        sites = self.sites = site_map(self._config, self.desired_statuses, self.factors, in_use)
+        sites = site_map(self._config, self.desired_statuses, self.factors, in_use)
         counts = {site: self.factor(site).n for site in (sites.of(self.name), *sites.order)}
         self.table.set_sites(self._config, sites, self.name, counts)
         self.membership_version += 1

@@ -12,9 +12,9 @@ random, so one that never converges cannot block the others.
 Local changes are also pushed immediately to a few peers, which forward them to a few more. A change
 thus spreads in a few hops, and the periodic rounds catch what the pushes miss.
 
-Most gossip stays within a site. Only one round in OTHER_SITES_EVERY may go to another site, and each
-push goes to one of its nodes. Ownership records are not pushed there, because they change often and
-its replicas receive them from the driver of the move.
+Most gossip stays within a site. Only one round in OTHER_SITES_EVERY may go to another site, and
+each push goes to one of its nodes. Ownership records are not pushed there, because they change
+often and its replicas receive them from the driver of the move.
 
 A node without cluster state sends BUCKETS to every known peer and has the state after one round
 trip. Every node also does this at startup, to learn the latest boot that its peers have seen of it.

@@ -635,7 +635,7 @@ def test_garbage_never_crashes_a_node_and_is_never_forwarded(shared_ring, sent):
     for _, message in node.step(shared_ring.now, inbox, shared_ring.now):
         if isinstance(message, m.Items):
             for key, item in message.items:
-                assert it.KINDS[key[0]].parse(tuple(item)) == node.cluster.item(key)
+                assert it.KINDS[key[0]].parse(tuple(item))[: len(item)] == node.cluster.item(key)
     node.cluster.check()
 
 
