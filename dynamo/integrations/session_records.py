@@ -22,7 +22,7 @@ from dynamo.client.calls.responses import left_ms, response_of
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.client.protocol.degrading import found_no_replica
-from dynamo.client.protocol.op import AnyRingOp
+from dynamo.client.protocol.op import OptionalOp
 from dynamo.core.base import messages as m
 from dynamo.core.values import crdt, web_session
 from dynamo.core.values.edits import SessionChange
@@ -60,7 +60,7 @@ def read(
         timeout = calls.options.timeout_ms / ALL_REPLICAS_SHARE / 1000
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(timeout), ReadArgs(pr, pr), flags)
     if all_sites:
-        op = AnyRingOp(
+        op = OptionalOp(
             m.Get, op.key, op.deadline_ms, replace(op.params, sites=m.ALL), tries=op.tries
         )
     yield op

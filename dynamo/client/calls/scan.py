@@ -312,7 +312,8 @@ class ScanWalk:
         before = self._owners(partition)
         yield from self._learn()
         stamps = {listing.stamp for listing in _of(partition, heard) if listing.stamp}
-        return len(stamps) > 1 or self._owners(partition) != before
+        is_resized = any(stamp & 255 != len(before) for stamp in stamps)
+        return len(stamps) > 1 or is_resized or self._owners(partition) != before
 
     def _next_positions(self) -> list[Position]:
         """Return where to list next: at the front, and in a few partitions after it."""

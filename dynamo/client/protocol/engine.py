@@ -360,7 +360,7 @@ class Engine(RequestRouter):
             op.asked.remove(node)
             self.route(now_ms, op)
             return
-        if failed.code not in outcomes.RETRIED:
+        if failed.code not in outcomes.RETRIED or (op.is_optional and failed.code == m.UNAVAILABLE):
             self.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
             return
         if failed.code in outcomes.ELSEWHERE:

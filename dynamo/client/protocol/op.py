@@ -112,7 +112,7 @@ class Op:
 
     waits_for_dns = False  # whether it also waits for hosts whose names do not exist yet
     relayable = False  # whether it goes to the client's `via` node rather than to `pin`
-    requires_sites = True  # whether it fails if it has `sites`, which the nodes would ignore
+    is_optional = False  # see `OptionalOp`
 
     def __init__(
         self,
@@ -245,12 +245,15 @@ class Relayable(Op):
     relayable = True
 
 
-class AnyRingOp(Op):
-    """An operation whose `sites` may be ignored by nodes that do not support sites."""
+class OptionalOp(Op):
+    """A read of all sites whose caller can continue without it.
+
+    It is not retried if a replica is known to be down, and nodes without sites may serve it.
+    """
 
     __slots__ = ()
 
-    requires_sites = False
+    is_optional = True
 
 
 class Attempt:

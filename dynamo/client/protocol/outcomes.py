@@ -372,7 +372,7 @@ def name_sites(op: Op, ring: RoutingTable | None, error: errors.DynamoError) -> 
 
 def impossible(op: Op, ring: RoutingTable, now_ms: int) -> errors.DynamoError | None:
     """Why this ring cannot serve the operation, or None."""
-    if op.sites and op.requires_sites and not ring.sites:
+    if op.sites and not ring.sites and not op.is_optional:
         return errors.ConfigurationError(f"{subject(op)} was not sent, because {NO_SITES}")
     for level in op.levels:
         if level > ring.n:

@@ -47,12 +47,14 @@ class SiteRefusals:
     def is_final(self, now_ms: int, node: NodeState) -> bool:
         """Whether the refusal that this node has just sent settles the matter."""
         discovery, refusals = self._discovery, self._refusals
-        if any(failed.code != m.INVALID for failed, _ in refusals.values()):
+        denying = {each for each, (failed, _) in refusals.items() if failed.code == m.INVALID}
+        if node not in denying:
             return False
-        if discovery.ring is None:
-            return now_ms - refusals[node][1] >= CONFIRM_MS or refusals.keys() >= {*discovery.seeds}
-        healthy = discovery.healthy()
-        return not healthy or 2 * sum(each in refusals for each in healthy) > len(healthy)
+        if discovery.ring is not None:
+            healthy = discovery.healthy()
+            return not healthy or 2 * len(denying.intersection(healthy)) > len(healthy)
+        is_lasting = now_ms - refusals[node][1] >= CONFIRM_MS and len(denying) == len(refusals)
+        return is_lasting or denying.issuperset(discovery.seeds)
 
     def has_refused(self, since_ms: int) -> bool:
         """Whether a node has refused since then."""
