@@ -13,6 +13,10 @@ may reject a change, which then has no effect.
     reweight N W   change a node's weight
     abort          abort the last committed change
     rehouse N      lose a machine, and start an empty one with its name at another address
+    replicas N...  change a site's replication factor to `weight`, and join these nodes with it
+    cut N...       cut these nodes off for a while, so that operators commit on both sides
+    destroy        lose all machines of a site permanently, and remove the site by force
+    wipe           lose all disks of a site; its nodes restart empty
 
 Simultaneous steps through different nodes model uncoordinated operators, possibly on opposite sides
 of a network partition.
@@ -29,9 +33,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED
-from dynamo.core.quorum.levels import quorum
-from dynamo.core.safety.paxos import replicas_needed
+from dynamo.core.quorum.levels import move_quorum_size, quorum, sync_quorum_size
 from dynamo.sim.admin.inspector import inspector_of
+from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import NEVER_MS
@@ -42,6 +46,7 @@ RETRY_MS = 150
 GIVE_UP_MS = 8_000
 DOWN_MS = 300  # until a machine is replaced
 EXPELLED_MS = 7_000  # until an isolated node is reachable again
+CUT_MS = 1_500
 # Delays after a change starts at which operators check its progress.
 PROGRESS_CHECKS_MS = (50, 150, 500, 1_500)
 PROGRESS_VIEWS = ("members", "tasks", "table", "transfers")
@@ -56,11 +61,11 @@ class Step(NamedTuple):
     via: int = 0  # index of the host that is asked first
     weight: int = 1
     force: bool = False
+    site: str = ""
 
 
-def needs_force(config: Config) -> bool:
-    """Return whether losing one replica blocks all moves, so that removal must be forced."""
-    n = config.n
+def needs_force(config: Config, n: int) -> bool:
+    """Return whether losing one of `n` replicas blocks all moves, so removal must be forced."""
     r, w = config.r or quorum(n), config.w or quorum(n)
     return max(n - r + 1, n - w + 1, quorum(n)) > n - 1
 
@@ -95,14 +100,23 @@ class Operator:
         verb, names, weight = self._step.verb, self._step.names, self._step.weight
         if verb == "abort":
             return [("abort", {"task": self._abort})]
-        if verb == "reweight":
+        site = {"site": self._step.site} if self._step.site else {}
+        stages: list[dict[str, Any]]
+        if verb == "destroy":
+            stages = [{"verb": "remove", "force": True, **site}]
+        elif verb in ("join", "replicas"):
+            outside = [x for x in names if verb == "join" or self._world.census.status(x) == OUT]
+            stages = [{"verb": "join", "node": name, **site} for name in outside]
+            if verb == "replicas":
+                stages.append({"verb": verb, "replicas": weight, **site})
+        elif verb == "reweight":
             stages = [{"verb": verb, "node": names[0], "weight": weight}]
         elif verb in ("replace", "relieve"):
             stages = [{"verb": "replace", "node": names[0], "by": names[1]}]
         else:
             verb = "remove" if verb == "expel" else verb
             stages = [{"verb": verb, "node": name} for name in names]
-        if self._step.force or (verb in ("remove", "replace") and needs_force(self._world.config)):
+        if self._step.force:
             stages = [{**stage, "force": True} for stage in stages]
         return [("stage", stage) for stage in stages] + [("plan", {}), ("commit", {})]
 
@@ -130,9 +144,16 @@ class Operator:
         if not ok:
             self._world.mark("change refused")
             self._due_ms = now_ms + RETRY_MS
-            self._todo = []
+            if self._todo[0][0] == "plan" and self._step.verb == "replicas":
+                self._todo = [("clear", {})]  # it would block the plans of other operators
+                self._send(now_ms)
+            else:
+                self._todo = []
             return
         verb, _ = self._todo.pop(0)
+        if verb == "clear":
+            self._due_ms = now_ms + TIMEOUT_MS
+            return
         if verb == "plan":
             self._todo[0] = ("commit", {"plan": response["plan"]})
         if self._todo:
@@ -190,6 +211,10 @@ class StepRunner:
             "abort": self._has_task,
             "rehouse": self._rehouse,
             "expel": self._isolate,
+            "replicas": self._join,
+            "cut": self._cut,
+            "destroy": self._destroy,
+            "wipe": self._wipe,
         }
         began_ms = world.now_ms
         for step in steps:
@@ -204,9 +229,12 @@ class StepRunner:
             return
         wait_ms = 0
         # Operators consider a node lost only once no peer hears from it.
-        if step.verb in ("remove", "replace", "expel"):
-            config = self._world.config
+        config = self._world.config
+        if step.verb in ("remove", "replace", "expel", "destroy"):
             wait_ms = 2 * config.suspicion_ms + 3 * config.probe_ms
+        if step.verb in ("remove", "replace", "expel"):
+            copies = self._limits.copies(self._world.network.site_of(step.names[0]))
+            step = step._replace(force=step.force or needs_force(config, copies))
         self._world.at(self._world.now_ms + wait_ms, self._begin, step)
 
     def _begin(self, step: Step) -> None:
@@ -226,12 +254,23 @@ class StepRunner:
 
     def remove_lost_nodes(self) -> None:
         """After the faults end, remove the lost nodes that the ring still waits for."""
+        self._force_out()
+        self._force_out()  # a removal that was still being committed may need force too
+
+    def _force_out(self) -> None:
         world = self._world
+        for site in dict.fromkeys(map(world.network.site_of, world.census.owners)):
+            if not world.network.in_site(site, world.running):
+                self._begin(Step(world.now_ms, "destroy", (), site=site))
+                self._await_operators()
         for name, host in world.hosts.items():
             if self._blocks_ring(name, host.forsaken):
                 self._begin(Step(world.now_ms, "remove", (name,), force=True))
+        self._await_operators()
+
+    def _await_operators(self) -> None:
         while any(operator.busy for operator in self.operators):
-            world.run_until(world.now_ms + 100)
+            self._world.run_until(self._world.now_ms + 100)
 
     def _blocks_ring(self, name: str, forsaken: bool) -> bool:
         """Whether a node blocks the ring: it is lost but a member, or removed but still needed."""
@@ -246,37 +285,37 @@ class StepRunner:
     def _is_needed(self, name: str) -> bool:
         """Whether a removed node's partition has too few other replicas to move.
 
-        Nodes that are lost but not yet removed do not count as remaining replicas.
+        Nodes that are lost but not yet removed, or unsynced, do not count as remaining replicas.
         """
         census, config, hosts = self._world.census, self._world.config, self._world.hosts
-        for ownership in census.table.ownerships:
+        network = self._world.network
+        for partition, ownership in enumerate(census.table.ownerships):
+            owners = network.in_site(network.site_of(name), ownership.current)
             left = [
-                owner
-                for owner in ownership.current
-                if census.status(owner) != REMOVED and not hosts[owner].forsaken
+                x for x in owners if census.status(x) != REMOVED and is_synced(hosts[x], partition)
             ]
-            if name in ownership.current and len(left) < replicas_needed(
-                config, ownership.current, census.forced
-            ):
+            voters = [x for x in owners if not census.forced(x)]
+            sizes = move_quorum_size(config, len(owners)), sync_quorum_size(config, len(owners))
+            if name in owners and len(left) < min(len(voters), max(sizes)):
                 return True
         return False
 
-    def _add(self, names: tuple[str, ...]) -> bool:
+    def _add(self, names: tuple[str, ...], site: str) -> bool:
         for name in names:
             if name not in self._world.hosts:
-                self._world.add_host(name)
+                self._world.add_host(name, site)
                 self._world.start(name)
         return all(self._world.census.status(name) == OUT for name in names)
 
     def _join(self, step: Step) -> bool:
-        return self._add(step.names)
+        return self._add(step.names, step.site)
 
     def _members(self) -> list[str]:
         census = self._world.census
         return [name for name in self._world.hosts if census.status(name) == IN]
 
     def _others_remain(self, step: Step) -> bool:
-        members = self._members()
+        members = self._world.network.in_site(step.site, self._members())
         return all(name in members for name in step.names) and len(members) > len(step.names)
 
     def _lose(self, step: Step) -> bool:
@@ -294,15 +333,35 @@ class StepRunner:
 
     def _isolate(self, step: Step) -> bool:
         """Isolate these nodes and their clients for longer than the operators wait."""
-        world, names = self._world, step.names
-        if not self._others_remain(step) or not all(map(self._limits.may_lose, names)):
+        if not self._others_remain(step) or not all(map(self._limits.may_lose, step.names)):
             return False
-        rest = [name for name in world.hosts if name not in names]
-        links = across((names, rest))
+        self._cut(step, EXPELLED_MS)
+        return True
+
+    def _cut(self, step: Step, for_ms: int = CUT_MS) -> bool:
+        world = self._world
+        links = across((step.names, [name for name in world.hosts if name not in step.names]))
         world.network.cut(links, False)
         world.note_change()
-        world.at(world.now_ms + EXPELLED_MS, self._reconnect, links)
+        world.at(world.now_ms + for_ms, self._reconnect, links)
+        return False
+
+    def _destroy(self, step: Step) -> bool:
+        world = self._world
+        if not self._limits.lose_site(step.site):
+            return False
+        for name in world.network.in_site(step.site, world.hosts):
+            world.forsake(name)
         return True
+
+    def _wipe(self, step: Step) -> bool:
+        world = self._world
+        if self._limits.lose_site(step.site):
+            world.mark("site wiped")
+            for name in world.network.in_site(step.site, world.hosts):
+                world.wipe(name)
+                world.at(world.now_ms + DOWN_MS, world.start, name)
+        return False
 
     def _reconnect(self, links: list[tuple[str, str]]) -> None:
         if not self._stopped:
@@ -320,11 +379,11 @@ class StepRunner:
         return False
 
     def _replace(self, step: Step) -> bool:
-        return self._lose(step) and self._add(step.names[1:])
+        return self._lose(step) and self._add(step.names[1:], step.site)
 
     def _relieve(self, step: Step) -> bool:
         return self._others_remain(step._replace(names=step.names[:1])) and self._add(
-            step.names[1:]
+            step.names[1:], step.site
         )
 
     def _has_task(self, step: Step) -> bool:

@@ -32,6 +32,7 @@ from dynamo.sim.bugs import (
     overwrites,
     quorums,
     replication,
+    sites,
     slow_links,
     watches,
 )
@@ -62,6 +63,7 @@ BUGS: dict[str, InjectedBug] = {
         expiry,
         slow_links,
         available,
+        sites,
     )
     for bug in module.bug.entries
 }

@@ -10,6 +10,7 @@ from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.ring import SWITCHED, Ownership
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.quorum import sites
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rebalancing.driving import AGREE, Move, MoveDriver, MoveTask
 from dynamo.core.rebalancing.moves import Moves
@@ -63,8 +64,8 @@ def no_joint_quorum(patcher: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
     real = PutOperation.target_replicas
 
-    def aim(self: PutOperation, routing: Routing, default_w: int) -> None:
-        real(self, routing, default_w)
+    def aim(self: PutOperation, routing: Routing) -> None:
+        real(self, routing)
         lists = self.quorum.replica_sets
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.ownership.readers)
         self.owners = self.ownership.readers
@@ -184,8 +185,8 @@ def target_derived_again(patcher: Patcher) -> None:
 )
 def copy_from_one_owner_only(patcher: Patcher) -> None:
     """A transfer is considered complete after syncing with one replica, regardless of W."""
-    real = paxos.sources_needed
-    patcher.set(paxos, "sources_needed", lambda *args: min(1, real(*args)))
+    real = sites.sources_needed
+    patcher.set(sites, "sources_needed", lambda *args: min(1, real(*args)))
 
 
 @bug(

@@ -109,8 +109,8 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
         real(self, node, hint_target)
         self.flags = flags
 
-    def aim_for_anybody(self: PutOperation, routing: Routing, default_w: int) -> None:
-        aim(self, routing, default_w)
+    def aim_for_anybody(self: PutOperation, routing: Routing) -> None:
+        aim(self, routing)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.replica_sets)
 
     patcher.set(PutOperation, "count_ack", count)

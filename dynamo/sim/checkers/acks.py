@@ -4,13 +4,16 @@ A put acknowledged at level W, or a write that supersedes it, must be on W disks
 also be synced. A disk that has lost data since the put began is assumed to have held it. A
 degraded put needs one disk.
 
+W counts in the site of the node that acknowledges the put, and in as many sites as it requested.
+
 A put that counts as overwritten is never stored. It must be a plain put, and its response must
 cover another plain put that was sent after it began and is on those disks instead (I23).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -22,6 +25,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
 from dynamo.core.values.context import peek
 from dynamo.sim.checkers.disks import DotChecker, clock_of
+from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.oracle import OK, Write
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk
@@ -32,7 +36,9 @@ class AckChecker:
 
     def __init__(self, world: WorldView) -> None:
         self._world = world
-        self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
+        self._puts: dict[tuple[str, int], tuple[Write, m.Put, dict[str, int]]] = {}
+        self._put_ids: dict[Write, bytes] = {}
+        self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
         self._plain: dict[bytes, dict[Write, tuple[m.Put, int]]] = {}
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
@@ -40,8 +46,8 @@ class AckChecker:
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
-        w = self._needed(put.key, put.w)
-        self._puts[client, put.req] = (write, put, w)
+        self._puts[client, put.req] = (write, put, self._needed(put.key, put.w))
+        self._put_ids[write] = put.put_id
         if write.plain:
             self._plain.setdefault(put.key, {})[write] = put, self._world.now_ms
 
@@ -59,48 +65,77 @@ class AckChecker:
             self._world.oracle.accuse("I23", write.key, f"{write} counts as overwritten, but {why}")
         return others
 
-    def _needed(self, key: bytes, asked: int) -> int:
-        """Return how many disks must hold a put, given its partition's current replicas."""
-        world = self._world
-        owners = len(world.table.owners(ring.partition_of(key, world.config.partitions)))
-        w = asked if asked > 0 else world.config.w or quorum(owners)
-        return {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
+    def _needed(self, key: bytes, asked: int) -> dict[str, int]:
+        """Return how many disks must hold a put in each site, given its current replicas."""
+        world, needed = self._world, {}
+        replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
+        for site, owners in Counter(map(world.network.site_of, replicas)).items():
+            if all(map(world.census.forced, world.network.in_site(site, replicas))):
+                continue
+            w = asked if asked > 0 else world.config.w or quorum(owners)
+            needed[site] = {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
+        return needed
 
-    def before_answer(self, client: str, message: Message) -> None:
+    def before_answer(self, client: str, message: Message, node: str = "") -> None:
         """Check a response that a node is about to send to a client."""
         if not isinstance(message, m.PutOk) or (client, message.req) not in self._puts:
             return
-        world = self._world
-        write, put, w = self._puts[client, message.req]
-        key, flags = put.key, put.flags
+        world, site = self._world, self._world.network.site_of(node)
+        write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
-        w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
-        w = 1 if message.degraded else w
-        durable = bool(flags & m.DURABLE)
-        storage_key = ring.storage_key(key, world.config.partitions)
+        # "all" is fewer if a replica has left since, and a site may have gained or lost its last.
+        now = self._needed(put.key, put.w)
+        needed = {at: min(w, before[at]) for at, w in now.items() if at in before}
+        if site in needed and world.network.sites and not message.overwritten:
+            self.acknowledged.append(Acknowledged(world.now_ms, site, write))
+        if message.degraded:
+            needed = dict.fromkeys(needed, 1)
+        disks = {at: self._disks(write, put, stored, at, w) for at, w in needed.items()}
+        if site in needed:
+            world.oracle.on_disks(write, needed[site], disks[site])
+        met = [at for at in {**before, **now} if at not in needed or len(disks[at]) >= needed[at]]
+        if len(met) < (
+            len({**before, **now}) if put.sites == m.ALL else put.sites or site not in now
+        ):
+            text = f"{write} acknowledged with sites={put.sites}, only on {disks}"
+            world.oracle.accuse("I12", write.key, text)
+
+    def _disks(
+        self, write: Write, put: m.Put, stored: Collection[m.Put], site: str, w: int
+    ) -> list[str]:
+        """Return up to `w` disks of a site that count for a put."""
+        world, durable = self._world, bool(put.flags & m.DURABLE)
+        storage_key = ring.storage_key(put.key, world.config.partitions)
         ownership = world.table.ownerships[partition_of_storage_key(storage_key)]
         owners = ownership.readers
         names = list(owners)
         # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
         # from one phase before or after the one that the coordinator knows.
-        if flags & m.SLOPPY or ownership.ver != FIRST_VER:
+        if put.flags & m.SLOPPY or ownership.ver != FIRST_VER:
             names += [name for name in world.hosts if name not in owners]
         disks: list[str] = []
 
         def has_put(disk: Disk) -> bool:
             return any(self._has(disk, storage_key, each.put_id, durable) for each in stored)
 
-        for name in names:
+        for name in world.network.in_site(site, names):
             host = world.hosts[name]
-            lost = host.lost_ms >= write.begun_ms
-            if lost or has_put(host.disk):
+            if host.lost_ms >= write.begun_ms or has_put(host.disk):
                 disks.append(name)
                 if len(disks) >= w:
-                    return
+                    return disks
         for alias, host in world.clones.hosts.items():
             if host.node is not None and has_put(host.disk):
                 disks.append(alias)
-        world.oracle.on_disks(write, w, disks)
+        return disks
+
+    def holders(self, write: Write, names: Iterable[str]) -> list[str]:
+        """Return the hosts among `names` that have a write, or had it until it was purged."""
+        world, put_id = self._world, self._put_ids.get(write, b"")
+        storage_key = ring.storage_key(write.key, world.config.partitions)
+        if self._was_collected(storage_key, put_id):
+            return list(names)
+        return [x for x in names if self._has(world.hosts[x].disk, storage_key, put_id, False)]
 
     def note_collected(self, storage_key: bytes, clock: dvv.Clock) -> None:
         """Record a valid purge of a deleted key: all writes in its row had reached the hosts."""

@@ -13,6 +13,9 @@ violation if all of these conditions hold:
     enough time       each attempt can wait for a silent replica, there is an attempt for each
                       unresponsive node, and no timeout is shorter than the response takes
 
+Only the nodes of the client's site count, so a request must succeed whatever happens to other sites
+and to the links between sites. A request with `sites` must succeed if all hosts are reachable.
+
 A request that may degrade needs only one node, which for a get must be a synced replica, and only
 two attempts. So does a whole `modify` with a default, which needs no replica.
 
@@ -32,6 +35,7 @@ from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.degraded import may_degrade
 from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
 
@@ -90,17 +94,23 @@ class AvailabilityChecker(Checker):
             return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
             return
-        reachable = self._within_reach(client.name)
-        if reachable is None:
+        is_spanning = op.kind is not m.Range and op.params.sites
+        hosts = (
+            list(world.hosts) if is_spanning else world.network.in_site(client.home, world.hosts)
+        )
+        reachable = self._within_reach(client.name, hosts)
+        if reachable is None or (is_spanning and reachable != hosts):
             return
         is_pinned = op.at_most_once and (op.maybe_applied or not may_degrade(op))
-        if is_pinned and len(reachable) < len(world.hosts):
+        if is_pinned and len(reachable) < len(hosts):
             return  # an update waits only for the node that it was sent to (T4)
         reachable = [name for name in reachable if world.census.inside(name)]
         if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
             return
-        silent = len(world.hosts) - len(reachable)
-        if self._had_time(op, started_ms, silent) and self._are_enough(op, is_write, reachable):
+        if self._had_time(op, started_ms, len(hosts) - len(reachable), is_spanning) and all(
+            self._are_enough(op, is_write, site, world.network.in_site(site, reachable))
+            for site in dict.fromkeys([client.home, *map(world.network.site_of, hosts)])
+        ):
             self.oracle.accuse(
                 "I13",
                 op.key,
@@ -108,13 +118,11 @@ class AvailabilityChecker(Checker):
                 f"but failed: {op.error}",
             )
 
-    def _within_reach(self, client: str) -> list[str] | None:
+    def _within_reach(self, client: str, hosts: list[str]) -> list[str] | None:
         """Return the nodes on the client's side of a clean partition; None if it is not clean."""
         world = self.world
         joined = world.network.are_joined
-        awake = [
-            name for name, host in world.hosts.items() if host.node is not None and not host.paused
-        ]
+        awake = [x for x in hosts if world.hosts[x].node is not None and not world.hosts[x].paused]
         reachable = [name for name in awake if joined(client, name)]
         for name in reachable:
             if any(other != name and not joined(name, other) for other in reachable):
@@ -128,12 +136,13 @@ class AvailabilityChecker(Checker):
                 return None
         return reachable
 
-    def _had_time(self, op: Op, started_ms: int, silent: int) -> bool:
+    def _had_time(self, op: Op, started_ms: int, silent: int, is_spanning: int) -> bool:
         world = self.world
         time_ms = min(op.deadline_ms - started_ms, world.config.timeout_ms_max)
         if world.config.replica_timeout_ms < 2 * world.trip_ms:
             return False  # replicas time out before they can respond
         needed_ms = 3 * world.config.replica_timeout_ms + 6 * world.trip_ms + SLACK_MS
+        needed_ms += 6 * world.network.site_delay_ms if is_spanning else 0
         if self._degrades(op):
             silent = min(silent, 1)
         return op.tries > silent and time_ms // op.tries >= needed_ms
@@ -144,15 +153,25 @@ class AvailabilityChecker(Checker):
             return False
         return not (op.flags & m.MODIFY and op.key.startswith(lww.PREFIX))
 
-    def _are_enough(self, op: Op, is_write: bool, reachable: list[str]) -> bool:
+    def _are_enough(self, op: Op, is_write: bool, site: str, reachable: list[str]) -> bool:
+        """Whether a site has enough nodes, during a move in each list that a write needs."""
+        world = self.world
+        partition = partition_of(op.key, world.config.partitions)
+        lists = world.table.write_sets(partition) if is_write else [world.table.owners(partition)]
+        return all(
+            (owners := world.network.in_site(site, names))
+            and self._is_met(op, is_write, owners, reachable)
+            for names in lists
+        )
+
+    def _is_met(self, op: Op, is_write: bool, owners: list[str], reachable: list[str]) -> bool:
         config, world = self.world.config, self.world
         partition = partition_of(op.key, config.partitions)
-        owners = world.table.owners(partition)
         there = [name for name in owners if name in reachable]
         asked, strictly = op.levels
         asked = 1 if self._degrades(op) else asked
         if not is_write:
-            ready = [name for name in there if self._counts(name, partition)]
+            ready = [name for name in there if is_synced(world.hosts[name], partition)]
             r = self._level(asked, config.r, len(owners))
             pr = self._level(strictly, 0, len(owners)) if strictly else 0
             return len(ready) >= max(r, pr, 1)
@@ -164,10 +183,6 @@ class AvailabilityChecker(Checker):
         if op.flags & m.SLOPPY:
             holders += min(len(reachable) - len(there), len(owners) - len(there))
         return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
-
-    def _counts(self, name: str, partition: int) -> bool:
-        node = self.world.hosts[name].node
-        return node is not None and node.replica.identity.counts_toward_r(partition)
 
     @staticmethod
     def _level(asked: int, own: int, owners: int) -> int:

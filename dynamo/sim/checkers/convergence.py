@@ -118,6 +118,11 @@ def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple
     return "", ""
 
 
+def is_synced(host: Host, partition: int) -> bool:
+    """Whether a host's node is running and counts toward R for a partition."""
+    return host.node is not None and host.node.replica.identity.counts_toward_r(partition)
+
+
 def only_copy(hosts: Mapping[str, Host], name: str, only: bytes | None = None) -> bool:
     """Whether this disk has data for any key (or for `only`) that no other disk has."""
     mine = hosts[name].disk

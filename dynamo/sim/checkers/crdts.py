@@ -25,7 +25,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers.checker import Checker
-from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.checkers.history import FAIL, LOCAL, OK, Scope, Write
 from dynamo.sim.checkers.world_view import WorldView
 
 if TYPE_CHECKING:
@@ -97,11 +97,13 @@ class CrdtChecker(Checker):
         """Record an update that is about to be sent."""
         self._changes.setdefault(key, []).append(change)
 
-    def read(self, key: bytes, value: Any, begun_ms: int, strict: bool) -> None:
+    def read(
+        self, key: bytes, value: Any, begun_ms: int, strict: bool, scope: Scope = LOCAL
+    ) -> None:
         """Check a read that began at `begun_ms`. `strict` means R replicas overlap with W."""
 
         def sure(write: Write) -> bool:
-            return strict and write.strict and write.ended_ms < begun_ms
+            return strict and self.oracle.must_see(write, scope, begun_ms)
 
         updates = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
         where = f"in a read from {begun_ms} to {self.world.now_ms}"

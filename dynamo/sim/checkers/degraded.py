@@ -18,7 +18,7 @@ from dynamo.sim.checkers.world_view import EngineEndpoint
 def may_degrade(op: Op) -> bool:
     """Whether a put or get may succeed without its quorum."""
     required = m.ALWAYS_AVAILABLE | m.SLOPPY
-    return not op.levels[0] and op.flags & (required | m.DURABLE) == required
+    return not (op.levels[0] or op.params.sites) and op.flags & (required | m.DURABLE) == required
 
 
 class DegradedChecker(Checker):
@@ -41,9 +41,10 @@ class DegradedChecker(Checker):
                     fault = "reports a missing key without a synced replica"
         elif op.kind is m.Get and may_degrade(op):
             ownership = world.table.ownerships[partition]
-            count = len(ownership.readers)
+            count = len(world.network.in_site(client.home, ownership.readers))
             r = min(world.config.r or quorum(count), count)
-            if ownership.ver == FIRST_VER and len(set(response.acked)) < r:
+            has_moved = ownership.ver != FIRST_VER and world.changed_ms >= op.started_ms
+            if not has_moved and len(set(response.acked)) < r:
                 fault = f"lacks r={r}, but is not degraded"
         if fault:
             text = f"the response of {response.acked} to {client.name} at {world.now_ms} {fault}"

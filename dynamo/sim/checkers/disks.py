@@ -32,6 +32,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
 from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
+from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
@@ -303,9 +304,11 @@ class RowChecker(Checker):
 
 
 def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
-    """Return whether a disk covers a clock. A permanently lost disk is assumed to."""
-    host = world.hosts[name]
-    return host.forsaken or _has_all(host, storage_key, clock)
+    """Return whether a disk covers a clock. One still recovering from a loss is assumed to."""
+    host, partition = world.hosts[name], partition_of_storage_key(storage_key)
+    if host.lost_ms >= 0 and (not is_synced(host, partition) or host.disk.still_rotten()):
+        return True
+    return _has_all(host, storage_key, clock)
 
 
 def held_by(host: Host, storage_key: bytes, record: bytes) -> bool:

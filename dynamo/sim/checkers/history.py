@@ -23,6 +23,18 @@ OPEN, OK, FAIL, INFO = "open", "ok", "fail", "info"
 Seen = int  # a set of writes of one key, as bits
 
 
+class Scope(NamedTuple):
+    """The site of a call, and the number of sites in which it needs its consistency level."""
+
+    site: str = ""
+    sites: int = 1
+
+
+LOCAL = Scope()  # in a ring with one site
+UNSENT = Scope("", 0)  # of a write that its site may have lost before other sites had it
+EVERY_SITE = 255
+
+
 class Violation(NamedTuple):
     """An invariant violation: its id, the key (b"" if none) and a description."""
 
@@ -56,6 +68,7 @@ class Write:
         "payload",
         "plain",
         "requests",
+        "scope",
         "status",
         "strict",
         "uid",
@@ -77,6 +90,7 @@ class Write:
         self.status = OPEN
         self.payload: bytes | None = None  # the exact bytes, if they are compared
         self.strict = False  # W replicas acknowledged it
+        self.scope = LOCAL
         self.frail = False  # it requested or reached too few disks to survive the loss of one
         self.mortal = False  # it carries a time to live
         self.unread = False  # written without reading the siblings, which may remain
@@ -91,6 +105,14 @@ class Write:
         what = "delete" if self.delete else "put"
         ended = self.ended_ms if self.ended_ms != NEVER_MS else ""
         return f"{what} {self.uid} {self.status} {self.begun_ms}..{ended}"
+
+
+class Acknowledged(NamedTuple):
+    """A stored put, with the time and site of its acknowledgement."""
+
+    at_ms: int
+    site: str
+    write: Write
 
 
 class KeyHistory:

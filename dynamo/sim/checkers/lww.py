@@ -20,7 +20,7 @@ from typing import Any
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.checkers.checker import Checker
-from dynamo.sim.checkers.history import OK, Seen, Write
+from dynamo.sim.checkers.history import LOCAL, OK, Scope, Seen, Write
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -67,14 +67,16 @@ class LwwChecker(Checker):
         self.look()
         return self._unheard_ms >= begun_ms
 
-    def read(self, key: bytes, values: list[Any], begun_ms: int, strict: bool) -> Seen:
+    def read(
+        self, key: bytes, values: list[Any], begun_ms: int, strict: bool, scope: Scope = LOCAL
+    ) -> Seen:
         """Check a read's values, and return what its context covers as far as its client knows.
 
         `strict` means that R replicas overlap with W.
         """
 
         def sure(write: Write) -> bool:
-            return strict and write.strict and write.ended_ms < begun_ms
+            return strict and self.oracle.must_see(write, scope, begun_ms)
 
         where = f"in a read from {begun_ms} to {self.world.now_ms}"
         uids = self.oracle.payloads(key, values, where)

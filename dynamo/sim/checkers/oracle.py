@@ -62,10 +62,15 @@ Violations are reported under these ids, each checked in whole or in part:
                 (`acks`); without faults, hot plain puts take three requests and leave one value
   I24  part     an edit never drops or shortens a revocation marker; without faults, each cache
                 increment counts once (`edits`)
+  I25  whole    a client with `site=` sends its requests only to nodes of that site (`caller`)
+  I26  whole    a reported replication lag is never too low, and is small at rest (`lag`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
   N0            no node or client engine raises an exception
+
+With several sites, a strict read is checked against the strict writes of its own site, and against
+those of other sites if their `sites` add up to more than the number of sites (`must_see`).
 
 A retried put may be stored under two dots, and a copy isolated by a network partition may reappear
 after the other was superseded. This is unavoidable, so it is counted instead of reported. The
@@ -81,9 +86,12 @@ from dynamo.core.base.messages import UNREAD
 from dynamo.sim.checkers.history import (
     FAIL,
     INFO,
+    LOCAL,
     OK,
     OPEN,
+    UNSENT,
     KeyHistory,
+    Scope,
     Seen,
     Violation,
     Write,
@@ -133,6 +141,7 @@ class Oracle:
         self.loss_ms = -1  # when a disk last lost data
         # Two processes serve under one name, so reads are checked only at rest.
         self.two_serve = False
+        self.site_count = 1  # including sites that were retired or destroyed
 
     def keys(self) -> list[bytes]:
         return sorted(self._keys)
@@ -154,6 +163,16 @@ class Oracle:
     def note_loss(self, now_ms: int) -> None:
         """Record that a fault made a disk lose data."""
         self.loss_ms = now_ms
+
+    def note_unsent(self, write: Write) -> None:
+        """Record that a write's site lost its disks before another site had the write."""
+        write.frail, write.scope = True, UNSENT
+
+    def must_see(self, write: Write, scope: Scope, begun_ms: int) -> bool:
+        """Whether a strict read must include a write, or one that covers it."""
+        if not write.strict or write.ended_ms >= begun_ms or write.scope is UNSENT:
+            return False
+        return write.scope.site == scope.site or write.scope.sites + scope.sites > self.site_count
 
     # --- operations -----------------------------------------------------------------------------
 
@@ -336,7 +355,9 @@ class Oracle:
         else:
             self.accuse(number, write.key, text)
 
-    def strict_read(self, key: bytes, uids: Iterable[str], begun_ms: int, now_ms: int) -> None:
+    def strict_read(
+        self, key: bytes, uids: Iterable[str], begun_ms: int, now_ms: int, scope: Scope = LOCAL
+    ) -> None:
         """Check that a read from R replicas includes what W replicas had acknowledged (I6), and
         nothing superseded by it (I3 for deletes).
         """
@@ -344,16 +365,17 @@ class Oracle:
         uids = list(uids)
         seen = self.seen(key, uids)
         for write in history.uncovered(history.strict, seen):
-            if write.ended_ms < begun_ms:
+            if self.must_see(write, scope, begun_ms):
                 self.accuse("I6", key, f"{write} is missing from a strict read at {now_ms}")
         for uid in uids:
             returned = self.writes.get(uid)  # a phantom has already been reported
             if returned is not None and returned.bit & history.strictly_past:
-                self._check_stale(history, returned, begun_ms, now_ms)
+                self._check_stale(returned, scope, begun_ms, now_ms)
 
-    def _check_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
+    def _check_stale(self, write: Write, scope: Scope, begun_ms: int, now_ms: int) -> None:
+        history = self.of(write.key)
         for later in history.of(history.strict):
-            if write.bit & later.past and later.ended_ms < begun_ms:
+            if write.bit & later.past and self.must_see(later, scope, begun_ms):
                 self._resurrected(
                     "I3" if later.delete else "I6",
                     write,
@@ -389,13 +411,18 @@ class Oracle:
                 self.accuse("I7", key, f"one change counts twice, as {tries[change]} and as {uid}")
 
     def scanned(
-        self, due: Iterable[bytes], found: Sequence[bytes], begun_ms: int, now_ms: int
+        self,
+        due: Iterable[bytes],
+        found: Sequence[bytes],
+        begun_ms: int,
+        now_ms: int,
+        scope: Scope = LOCAL,
     ) -> None:
         """Check a finished scan. `due` lists the keys written strictly before it began."""
         seen = dict.fromkeys(found)
         for key in due:
             history = self.of(key)
-            known = any(write.ended_ms < begun_ms for write in history.of(history.strict))
+            known = any(self.must_see(x, scope, begun_ms) for x in history.of(history.strict))
             if key not in seen and known and not history.deleted:
                 self.accuse("I6", key, f"a scan from {begun_ms} to {now_ms} misses the key")
         if len(seen) < len(found):
@@ -406,6 +433,8 @@ class Oracle:
 
         Only its own writes with unknown outcomes may appear as siblings (I4).
         """
+        if any(write.scope is UNSENT for write in self.writes_of(key)):
+            return
         if last not in uids:
             self.accuse(
                 "I6", key, f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"

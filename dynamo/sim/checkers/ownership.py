@@ -1,7 +1,8 @@
 """Checks membership and ownership invariants on every disk (I10, I11).
 
-- I10: a stored record never regresses, and its lists have at most N distinct nodes. Switched
-  versions form one chain, in which each starts from the owners that the previous one ended with.
+- I10: a stored record never regresses, and its lists have at most N distinct nodes of each site,
+  and exactly N at rest. Switched versions form one chain, in which each starts from the owners that
+  the previous one ended with.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -10,6 +11,8 @@ the old owners. Merging the two would reinstate an empty replica.
 """
 
 from __future__ import annotations
+
+from collections import Counter
 
 import msgspec
 
@@ -64,9 +67,9 @@ class OwnershipChecker(Checker):
             self._check_register(host, int(key[2:]), new)
 
     def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
-        config = self.world.config
         for names in (ownership.current, ownership.next):
-            if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
+            most = max(Counter(map(self.world.network.site_of, names)).values(), default=0)
+            if len(dict.fromkeys(names)) < len(names) or most > self.world.census.n_max:
                 self.oracle.accuse(
                     "I10",
                     b"",
@@ -101,7 +104,20 @@ class OwnershipChecker(Checker):
             )
         chain[ver] = coming
 
+    def _check_counts(self) -> None:
+        """Check that each partition has the number of replicas that the nodes report."""
+        world = self.world
+        members = [name for name in world.running if world.census.status(name) == IN]
+        node = world.hosts[members[0]].node
+        for site in node.cluster.site_list() if node else ():
+            nodes = world.network.in_site(site.name if world.network.sites else "", members)
+            for partition, ownership in enumerate(world.table.ownerships):
+                if sum(name in nodes for name in ownership.current) != min(site.n, len(nodes)):
+                    text = f"partition {partition} is at {ownership.current}, despite {site}"
+                    self.oracle.accuse("I10", b"", text)
+
     def at_rest(self) -> None:
+        self._check_counts()
         census = self.world.census
         for partition, ownership in enumerate(census.table.ownerships):
             if ownership == UNKNOWN:

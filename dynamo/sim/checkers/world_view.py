@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from dynamo.core.base.config import Config
     from dynamo.core.cluster.ring import OwnershipTable
     from dynamo.core.values import dvv
+    from dynamo.sim.checkers.history import Acknowledged, Write
     from dynamo.sim.checkers.oracle import Oracle
     from dynamo.sim.cluster.global_view import GlobalView
     from dynamo.sim.hardware.endpoint import Endpoint
@@ -31,6 +32,9 @@ class EngineEndpoint(Protocol):
     name: str
     engine: Engine
 
+    @property
+    def home(self) -> str: ...
+
 
 class ClonesView(Protocol):
     """See `cluster.clones.Clones`."""
@@ -41,10 +45,13 @@ class ClonesView(Protocol):
     def serve(self, name: str) -> bool: ...
 
 
-class PurgeLog(Protocol):
+class AckLog(Protocol):
     """See `acks.AckChecker`."""
 
+    acknowledged: list[Acknowledged]
+
     def note_collected(self, storage_key: bytes, clock: dvv.Clock) -> None: ...
+    def holders(self, write: Write, names: Iterable[str]) -> list[str]: ...
 
 
 class WorldView(Protocol):
@@ -71,7 +78,7 @@ class WorldView(Protocol):
     @property
     def clones(self) -> ClonesView: ...
     @property
-    def acks(self) -> PurgeLog: ...
+    def acks(self) -> AckLog: ...
     @property
     def judges(self) -> Sequence[object]: ...
     @property

@@ -215,8 +215,7 @@ def add_sibling(client: SimClient) -> Lane:
 
 
 def chain(client: SimClient) -> Lane:
-    config = client.world.config
-    levels = strict(config, min(config.n, len(client.world.hosts)))
+    levels = client.spanning(strict(client.world.config, client.copies))
     names = [full(f"chain{i}") for i in range(client.rng.randrange(2, 4))]
     for key in names:
         known = yield from client.get(key, levels)

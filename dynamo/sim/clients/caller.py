@@ -10,6 +10,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from dynamo.sim.checkers.history import EVERY_SITE, Scope
 from dynamo.sim.cluster.world import TAG, World
 from dynamo.sim.hardware.network import Frame
 
@@ -19,15 +20,37 @@ Ended = Callable[[Op], None]
 class Caller:
     """A client session in a world: executes operations and reports their outcomes."""
 
-    def __init__(self, name: str, world: World, rng: random.Random, via: str = "") -> None:
+    def __init__(
+        self, name: str, world: World, rng: random.Random, via: str = "", site: str = ""
+    ) -> None:
         self.name = name
+        self.site = site
+        if site:
+            world.network.sites[name] = site
         self.world = world
         self.rng = rng
         seeds = list(world.addresses)
         rng.shuffle(seeds)
-        self.engine = Engine(seeds, rng, via=world.address_of.get(via, via))
+        self.engine = Engine(seeds, rng, via=world.address_of.get(via, via), site=site)
         self._ended: dict[Op, Ended] = {}
         world.add(self)
+
+    @property
+    def home(self) -> str:
+        """The site whose writes this client must read: its own, or else the ring's first.
+
+        Once the first site is destroyed, a client without a site need only read its own writes.
+        """
+        world = self.world
+        first = world.network.site_of(world.census.founders[0].name)
+        if self.site or not first:
+            return self.site
+        is_lost = not world.network.in_site(first, world.running)
+        return self.name if is_lost else first
+
+    def scope(self, sites: int = 0) -> Scope:
+        """Return the scope of a call with this `sites` argument."""
+        return Scope(self.home, EVERY_SITE if sites == m.ALL else sites or 1)
 
     def submit(self, op: Op, ended: Ended) -> None:
         """Start an operation. `ended` is called when it finishes, possibly before this returns."""
@@ -64,7 +87,14 @@ class Caller:
         if not self.engine.has_outgoing:
             return []
         frames = self.engine.outgoing(self.world.now_ms)
-        return [(self.world.addresses[address], messages) for address, messages in frames]
+        outgoing = [(self.world.addresses[address], messages) for address, messages in frames]
+        for node, messages in outgoing if self.site else ():
+            # Any seed may be asked for the ring.
+            is_request = any(type(message) is not m.Ring for message in messages)
+            if is_request and self.world.network.site_of(node) != self.site:
+                text = f"{self.name} of the site {self.site} sends {node} {messages}"
+                self.world.oracle.accuse("I25", b"", text)
+        return outgoing
 
     def unsent(self, now_ms: int, node: str, messages: list[Message]) -> None:
         self.engine.unsent(now_ms, self.world.address_of[node], messages)
@@ -86,7 +116,7 @@ class FinalReader(Caller):
     TIMEOUT_MS = 400
 
     def __init__(self, node: str, world: World, rng: random.Random) -> None:
-        super().__init__(f"r-{node}", world, rng)
+        super().__init__(f"r-{node}", world, rng, site=world.network.site_of(node))
         self.answers: dict[bytes, list[tuple[int, bytes]]] = {}
         self.failures: dict[bytes, str] = {}
         self.node = node

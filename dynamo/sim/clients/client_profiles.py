@@ -26,6 +26,7 @@ class Levels(NamedTuple):
     w: int = 0
     pr: int = 0
     pw: int = 0
+    sites: int = 0
 
 
 OWN_LEVELS = Levels()
@@ -69,6 +70,8 @@ class ClientProfile:
     mortal: float = 0.0  # share of puts with a time to live
     hasty: float = 0.0  # share of operations that are cancelled before they finish
     always_available: bool = False
+    site: str = ""  # "" uses the oldest site
+    spanning: float = 0.0  # share of puts and gets with `sites` 2 or "all"
 
 
 # Puts and gets per second from all clients of a default seed. It is slightly above the target of

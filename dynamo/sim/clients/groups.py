@@ -81,7 +81,7 @@ def read_range(client: SimClient) -> Lane:
         while not walk.complete and world.now_ms < client.until_ms:
             for ops in fetch(walk):
                 if ops and ops[0].kind is m.Range and rng.random() < ANY_COORDINATOR:
-                    ops[0].pin = client.habit.via or rng.choice(list(world.hosts))
+                    ops[0].pin = client.habit.via or client.any_node()
                 yield ops
             items += iter(walk.take, None)
     except DynamoError:
@@ -105,11 +105,11 @@ def _check(
         if not uids:
             oracle.accuse("I18", item.full, f"{what} returns a key without a value")
         oracle.shown(item.full, uids, now_ms)
-        oracle.strict_read(item.full, uids, began_ms, now_ms)
+        oracle.strict_read(item.full, uids, began_ms, now_ms, client.scope())
     if not complete or len(items) == query.limit:
         keys = keys[: keys.index(returned[-1])] if items else []
     for key in keys:
         history = oracle.of(key)
         for write in history.uncovered(history.strict, 0):
-            if key not in returned and write.ended_ms < began_ms:
+            if key not in returned and oracle.must_see(write, client.scope(), began_ms):
                 oracle.accuse("I18", key, f"{what} misses {write}")

@@ -60,7 +60,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
         world.mark("scan gave up")
         return
     world.mark("scan completed")
-    oracle.scanned(due, scanned, began_ms, world.now_ms)
+    oracle.scanned(due, scanned, began_ms, world.now_ms, client.scope())
     order = [ring.storage_key(key, partitions) for key in scanned]
     if order != sorted(order):
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")

@@ -46,9 +46,8 @@ AMOUNT_MAX = 999
 
 def _levels(client: SimClient) -> Levels:
     """Choose strict quorums half of the time, and sloppy ones otherwise."""
-    config = client.world.config
     if client.rng.random() < 0.5:
-        return strict(config, min(config.n, len(client.world.hosts)))
+        return client.spanning(strict(client.world.config, client.copies))
     return OWN_LEVELS
 
 
@@ -67,7 +66,8 @@ def _read(
     state = merged_of(op.response.values, kind)
     if len(op.response.values) > 1:
         client.world.mark("merged for a reader")
-    crdt_checker(client.world).read(key, shown(state), op.started_ms, levels.pr != 0)
+    scope = client.scope(levels.sites)
+    crdt_checker(client.world).read(key, shown(state), op.started_ms, levels.pr != 0, scope)
     return state, op.response.context
 
 
@@ -164,7 +164,8 @@ def last(client: SimClient) -> Lane:
         yield [op]
         if op.response is None:
             return
-        seen = checker.read(key, op.response.values, op.started_ms, levels.pr != 0)
+        scope = client.scope(levels.sites)
+        seen = checker.read(key, op.response.values, op.started_ms, levels.pr != 0, scope)
         if client.rng.random() < 0.5:
             return
         known = KnownState(op.response.context, seen, [])

@@ -62,7 +62,8 @@ class WatchClient(Caller):
 
     def __init__(self, number: int, world: World) -> None:
         rng = random.Random(f"{world.seed}/watcher/{number}")
-        super().__init__(f"w{number}", world, rng)
+        sites = list(dict.fromkeys(map(world.network.site_of, world.hosts)))
+        super().__init__(f"w{number}", world, rng, site=sites[number % len(sites)])
         head = rng.choice(HEADS)
         keys = [head + sort_keys.encode(number) for number in NUMBERS]
         topic = rng.choice(keys) if number % 3 == 2 else head
@@ -170,6 +171,10 @@ class WatchClients:
     def check(self) -> None:
         """Check the watches of a ring at rest, and stop them."""
         world = self._world
+        replicas = world.census.owners
+        for client in [x for x in self._all if not world.network.in_site(x.site, replicas)]:
+            client.stop()  # its site was retired or destroyed
+            self._all.remove(client)
         if not self._all:
             return
         thawing_ms = max(0, world.thawed_ms + CLOCK_RECOVERY_MS - world.now_ms)

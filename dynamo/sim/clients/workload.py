@@ -105,7 +105,7 @@ class SimClient(Caller):
     def __init__(
         self, name: str, profile: ClientProfile, world: World, rng: random.Random, until_ms: int
     ) -> None:
-        super().__init__(name, world, rng, profile.via)
+        super().__init__(name, world, rng, profile.via, profile.site)
         self.habit = profile
         self._availability = m.ALWAYS_AVAILABLE if profile.always_available else 0
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
@@ -254,6 +254,8 @@ class SimClient(Caller):
         op.pin = op.pin or self.habit.via  # where the engine sends it, for the checkers
         number = (self.name, self._serial)
         oracle.begin(number, op, op.deadline_ms)
+        if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
+            write.scope = self.scope(op.params.sites)
 
         def end(op: Op) -> None:
             oracle.end(number, self.world.now_ms)
@@ -323,20 +325,33 @@ class SimClient(Caller):
 
     # --- reading --------------------------------------------------------------------------------
 
+    @property
+    def copies(self) -> int:
+        """The most replicas that a key can have in one site during this run.
+
+        A numeric level that is a quorum of these is one whenever the request is served.
+        """
+        return min(self.world.census.n_max, len(self.world.hosts))
+
+    def spanning(self, levels: Levels) -> Levels:
+        """Return these levels, which sometimes require other sites too."""
+        if self.habit.spanning and self.rng.random() < self.habit.spanning:
+            return levels._replace(sites=self.rng.choice((2, m.ALL)))
+        return levels
+
     def levels(self) -> Levels:
         """Return the consistency levels for the next operation."""
         if not self.habit.mixed:
-            return self.habit.levels
-        copies = min(self.world.config.n, len(self.world.hosts))
-        some = (0, 1, copies, m.QUORUM, m.ALL)
+            return self.spanning(self.habit.levels)
+        some = (0, 1, min(self.world.config.n, self.copies), m.QUORUM, m.ALL)
         choose = self.rng.choice
-        return Levels(
-            choose(some), choose(some), choose((0, 0, 0, m.QUORUM)), choose((0, 0, m.ALL))
+        return self.spanning(
+            Levels(choose(some), choose(some), choose((0, 0, 0, m.QUORUM)), choose((0, 0, m.ALL)))
         )
 
     def level(self, asked: int, own: int) -> int:
         """Convert a consistency level to a number of replicas."""
-        copies = min(self.world.config.n, len(self.world.hosts))
+        copies = self.copies
         if asked == m.QUORUM:
             return quorum(copies)
         return copies if asked == m.ALL else min(asked or own or quorum(copies), copies)
@@ -363,7 +378,7 @@ class SimClient(Caller):
             m.Get,
             key,
             self.world.now_ms + self.habit.timeout_ms,
-            GetParams(levels.r, levels.pr, flags | self._availability),
+            GetParams(levels.r, levels.pr, flags | self._availability, levels.sites),
             tries=self.habit.tries,
             pin=self._pin(),
         )
@@ -378,9 +393,9 @@ class SimClient(Caller):
         response: m.GetOk = op.response
         context, now_ms, key = response.context, self.world.now_ms, op.key
         known, uids = self._learn(key, context, response.values, 0, response.acked)
-        copies = min(self.world.config.n, len(self.world.hosts))
+        copies, scope = self.copies, self.scope(levels.sites)
         if levels.pr and self._overlaps(levels.pr, copies):
-            self.oracle.strict_read(key, uids, op.started_ms, now_ms)
+            self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
             if self.last:
                 self.oracle.lone_read(key, uids, self.last, now_ms)
         elif (
@@ -389,7 +404,7 @@ class SimClient(Caller):
             and self._overlaps(levels.r, copies)
         ):
             # The key never existed, according to R nodes that must each be synced (R4).
-            self.oracle.strict_read(key, uids, op.started_ms, now_ms)
+            self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
         if before is not None and before[0] == op.coordinator:
             node, had, since_ms = before
             partition = partition_of(key, self.world.config.partitions)
@@ -428,7 +443,7 @@ class SimClient(Caller):
         few = False
         if len(uids) > 1:
             self.world.mark("siblings seen" if len(uids) < 4 else "four siblings or more seen")
-            few = len(nodes) < quorum(min(self.world.config.n, len(self.world.hosts)))
+            few = len(nodes) < quorum(self.copies)
         seen = self.oracle.shown(key, uids, self.world.now_ms, few) | more
         seen |= self._seen.get((key, context), 0)
         self._seen[key, context] = seen
@@ -533,7 +548,7 @@ class SimClient(Caller):
         write = self.oracle.begin_write(key, uid, past, world.now_ms, delete)
         if not update:
             write.payload = b"" if delete else CODEC + uid.encode() + self._body(body)
-        copies = min(world.config.n, len(world.hosts))
+        copies = self.copies
         own_w = world.config.w or quorum(copies)
         write.frail = self.level(levels.w, world.config.w) < min(own_w, copies)
         flags = (m.SLOPPY if profile.sloppy else 0) | (m.DELETE if delete else 0)
@@ -546,7 +561,9 @@ class SimClient(Caller):
         elif profile.mortal and not delete and body is None and draw() < profile.mortal:
             ttl_ms = self.rng.choice((20, 300, 2_000))
             self.oracle.of(key).note_mortal(write)
-        params = PutParams(levels.w, levels.pw, flags, ttl_ms, write.payload or b"")
+        params = PutParams(
+            levels.w, levels.pw, flags, ttl_ms, write.payload or b"", sites=levels.sites
+        )
         op = Op(
             m.Put,
             key,
@@ -612,8 +629,11 @@ class SimClient(Caller):
             self.world.mark("superseded before acknowledged")
         return known
 
+    def any_node(self) -> str:
+        """Return a random node of this client's site, or of the first site; "" if it has none."""
+        world = self.world
+        site = self.site or world.network.site_of(world.census.founders[0].name)
+        return self.rng.choice(world.network.in_site(site, world.hosts) or [""])
+
     def _pin(self) -> str:
-        if self.habit.wandering:
-            names = list(self.world.hosts)
-            return names[self.rng.randrange(len(names))]
-        return self.habit.pinned
+        return self.any_node() if self.habit.wandering else self.habit.pinned

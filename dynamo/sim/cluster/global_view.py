@@ -65,6 +65,7 @@ class GlobalView:
         # The initial owners.
         self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
+        self.n_max = config.n  # the highest replication factor that the run may request
 
     def enlist(self, name: str) -> None:
         """Give a host its addresses."""

@@ -138,8 +138,11 @@ class World:
         self._new_disk(host)
         return host
 
-    def add_host(self, name: str) -> None:
+    def add_host(self, name: str, site: str = "") -> None:
         """Add a machine with an empty disk. Once started, its node asks to join."""
+        if site:
+            self.network.sites[name] = site
+            self.oracle.site_count = len({self.network.site_of(x) for x in (*self.hosts, name)})
         self.census.enlist(name)
         self.hosts[name] = self._host(name)
         self.note_change()
@@ -488,7 +491,7 @@ class World:
             if type(target) is bytes:
                 target = named[target]
                 if isinstance(message, m.PutOk):
-                    self._before_answer(target, message)
+                    self._before_answer(target, message, host.name)
             elif isinstance(message, m.Forward):
                 once[target] = None
                 passed_on = unpack(message.request, FORWARDED)

@@ -27,6 +27,7 @@ down. Each fault reverts itself unless `heal` does so first.
     oneway     one direction of one link fails until the end
     flap       a network partition that repeatedly starts and heals
     swizzle    the links of several hosts stall one by one and resume in another order
+    site       the host's site, with its clients, is cut off from the other sites
     slow       extra latency on every frame to or from a host
 
   disks
@@ -78,8 +79,8 @@ DISKS = (
 )
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
-# Injected only on request: the first is beyond the guarantees, and the second has its own profile.
-ON_REQUEST = ("restore", "clone")
+# Injected only on request: the first is beyond the guarantees, and the others have own profiles.
+ON_REQUEST = ("restore", "clone", "site")
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
@@ -122,7 +123,7 @@ def schedule(
         if kind in CUTS or kind == "swizzle":
             groups = _groups(rng, kind, host, hosts, clients)
             hold = rng.random() < (0.8 if kind == "swizzle" else 0.3)
-        elif kind == "fsync":
+        elif kind in ("fsync", "site"):
             hold = rng.random() < 0.5
         elif kind == "clone":
             groups = (tuple(rng.sample(hosts, rng.randrange(len(hosts) + 1))),)

@@ -4,6 +4,9 @@ A write acknowledged at W is on W disks, so W - 1 of them may lose it at any tim
 that the store detects (a wipe, lost recent writes, a corrupt record). A further disk may lose data
 only if the previously affected ones have caught up and the data exists elsewhere.
 
+Each site has its own limit, which follows the shortest of its current replica lists. A site may
+also lose all its disks, along with the writes that no other site has (`lose_site`).
+
 The first W - 1 losses are not checked in advance, because the check would spare exactly the rows
 that a bug left under-replicated. Corruption is counted per key, so every disk may be affected in
 one run as long as each key keeps enough replicas.
@@ -17,13 +20,17 @@ of the node (`rollback`).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.items import Boot
-from dynamo.core.quorum.levels import quorum
+from dynamo.core.cluster.ring import partition_of
+from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.convergence import only_copy
+from dynamo.sim.checkers.history import OK
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
 
@@ -33,35 +40,65 @@ NO_BOOT = Boot(0, 0)
 class LossLimits:
     """Tracks injected data loss and decides whether the guarantee allows more."""
 
-    def __init__(self, world: World, w: int) -> None:
+    def __init__(self, world: World, w: int = 0) -> None:
+        """`w` replaces the ring's W, unless it is 0."""
         self._world = world
-        self._spare = w - 1  # replicas of a key that may be lost without a prior check
+        self._w = w
         self._lost: dict[str, None] = {}  # hosts that lost an unspecified set of rows
         self._rows: dict[bytes, dict[str, None]] = {}  # storage key -> hosts that lost its row
 
     def may_lose(self, name: str) -> bool:
         """Return whether this disk may lose arbitrary data. If so, count it as lost."""
-        unseen = self._unseen(name)
-        if unseen < self._spare or (
-            self._caught_up(name) and not only_copy(self._world.hosts, name)
-        ):
+        # Rows that were corrupted elsewhere may be the same ones that this disk holds.
+        if self._allows(name, list(self._rows.values())):
             self._lost[name] = None
             return True
         self._world.mark("loss withheld")
         return False
 
-    def _unseen(self, name: str) -> int:
-        # Rows that were corrupted elsewhere may be the same ones that this disk holds.
-        worst = max((len({**self._lost, **hosts}) for hosts in self._rows.values()), default=0)
-        return max(worst, len(self._lost))
+    def _allows(self, name: str, rows: list[dict[str, None]], only: bytes | None = None) -> bool:
+        """Whether a disk may lose rows, each of which the listed hosts have already lost."""
+        world, copies = self._world, self.copies(self._world.network.site_of(name))
+        unseen = max(len(self._beside(name, {**self._lost, **hosts})) for hosts in (*rows, {}))
+        if unseen + 1 < (self._w or resolve_level(0, world.config.w, copies)):
+            return True
+        return copies > 1 and self._caught_up(name) and not only_copy(world.hosts, name, only)
+
+    def _beside(self, name: str, names: Iterable[str]) -> list[str]:
+        """Return those of `names` that are in a host's site."""
+        return self._world.network.in_site(self._world.network.site_of(name), names)
+
+    def copies(self, site: str) -> int:
+        """Return the fewest replicas that any partition has, or is moving to, in a site."""
+        world = self._world
+        lists = (names for ownership in world.table.ownerships for names in ownership.write_sets)
+        return min(len(world.network.in_site(site, names)) for names in lists)
+
+    def lose_site(self, site: str) -> bool:
+        """Return whether a site may lose all its disks. If so, excuse its unsent writes.
+
+        Another site must be complete. A write was sent if a quorum of such a site has it.
+        """
+        world, network = self._world, self._world.network
+        sites = dict.fromkeys(map(network.site_of, world.running))
+        others = [other for other in sites if other != site and self.copies(other) > 1]
+        if not others:
+            return False
+        for write in world.oracle.writes.values():
+            if write.scope.site != site or (write.scope.sites > 1 and write.status == OK):
+                continue
+            owners = world.table.owners(partition_of(write.key, world.config.partitions))
+            lists = [network.in_site(other, owners) for other in others]
+            if all(len(world.acks.holders(write, x)) < quorum(len(x)) for x in lists):
+                world.oracle.note_unsent(write)
+                world.mark("write lost with its site")
+        self._lost.update(dict.fromkeys(network.in_site(site, world.hosts)))
+        return True
 
     def may_corrupt(self, name: str, storage_key: bytes) -> bool:
         """Return whether one key's row may be corrupted on this disk."""
         hosts = self._rows.setdefault(storage_key, {})
-        unseen = len({**self._lost, **hosts})
-        if unseen < self._spare or (
-            self._caught_up(name) and not only_copy(self._world.hosts, name, storage_key)
-        ):
+        if self._allows(name, [hosts], storage_key):
             hosts[name] = None
             return True
         self._world.mark("loss withheld")
@@ -78,22 +115,20 @@ class LossLimits:
             and not node.replica.has_lost_rows
             and not node.lost_rows.partition_ids
             and not hosts[other].disk.still_rotten()
-            for other in touched
+            for other in self._beside(name, touched)
         )
 
     # --- undetectable losses ----------------------------------------------------------------------
 
-    @property
-    def _one_replica_reads(self) -> bool:
+    def _one_replica_reads(self, name: str) -> bool:
         """Return whether a single replica, possibly the one that lost data, can serve a read."""
-        copies = min(self._world.config.n, len(self._world.hosts))
+        copies = self.copies(self._world.network.site_of(name))
         return (self._world.config.r or quorum(copies)) < 2
 
-    @property
-    def _one_replica_suffices(self) -> bool:
+    def _one_replica_suffices(self, name: str) -> bool:
         """Like `_one_replica_reads`, or W is all replicas, so a client can safely read with R=1."""
-        copies = min(self._world.config.n, len(self._world.hosts))
-        return self._one_replica_reads or (self._world.config.w or quorum(copies)) >= copies
+        copies = self.copies(self._world.network.site_of(name))
+        return self._one_replica_reads(name) or (self._world.config.w or quorum(copies)) >= copies
 
     def may_forget(self, name: str, space: int, storage_key: bytes) -> bool:
         """Return whether a row may vanish, which requires all other replicas to hold it.
@@ -103,7 +138,7 @@ class LossLimits:
         record = self._world.hosts[name].disk.peek(space, storage_key)
         if record is None:
             return True
-        if self._one_replica_suffices:
+        if self._one_replica_suffices(name):
             return False
         if not self._all_others_hold(name, storage_key, self._held(name, storage_key)):
             return False
@@ -114,7 +149,7 @@ class LossLimits:
         """Return whether all other nodes can detect that this snapshot is outdated."""
         then = int.from_bytes(old[META].get(b"boot", b""), "big")
         others = [host for other, host in self._world.hosts.items() if other != name]
-        return not self._one_replica_reads and all(
+        return not self._one_replica_reads(name) and all(
             host.node is not None and host.node.cluster.boots.get(name, NO_BOOT).number > then
             for host in others
             if not host.forsaken
@@ -124,7 +159,7 @@ class LossLimits:
         """Return whether the disk may be silently rolled back (see the module docstring)."""
         disk = self._world.hosts[name].disk
         changed: dict[bytes, None] = {}
-        if self._one_replica_suffices:
+        if self._one_replica_suffices(name):
             return False
         for space in (OBJECTS, HINTS):
             for storage_key in dict.fromkeys((*old[space], *(key for key, _ in disk.scan(space)))):

@@ -29,6 +29,7 @@ class Nemesis:
     """Injects faults into a world. With `singly`, only one process at a time is down or doomed.
 
     `w` is the minimum number of disks that hold an acknowledged write, which limits data loss.
+    With 0, it follows the current replica lists.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class Nemesis:
             **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
             "flap": self._flap,
             "swizzle": self._swizzle,
+            "site": self._cut_off_site,
             "slow": self._slow,
             "kill": self._kill,
             "loop": self._loop,
@@ -107,6 +109,15 @@ class Nemesis:
         self._stop_links(links, fault.hold)
         self._later(fault.for_ms, self._restore_links, links, fault.hold)
         return True
+
+    def _cut_off_site(self, fault: Fault) -> bool:
+        """The site must serve from the first moment, so this is not noted as a change (I13)."""
+        network = self._world.network
+        inside = network.in_site(network.site_of(fault.host), network.sites)
+        links = across([inside, [name for name in network.sites if name not in inside]])
+        network.cut(links, fault.hold)
+        self._later(fault.for_ms, self._restore_links, links, fault.hold)
+        return bool(links)
 
     def _stop_links(self, links: list[tuple[str, str]], hold: bool) -> None:
         self._world.network.cut(links, hold)
@@ -207,7 +218,7 @@ class Nemesis:
 
     def _wipe(self, fault: Fault) -> bool:
         world = self._world
-        if not self.limits.may_lose(fault.host):
+        if world.hosts[fault.host].forsaken or not self.limits.may_lose(fault.host):
             return False
         world.wipe(fault.host)
         world.at(world.now_ms + fault.for_ms, world.start, fault.host)

@@ -211,6 +211,14 @@ class Network:
         link = (source, target)
         return link not in self._dropping and link not in self._holding
 
+    def site_of(self, name: str) -> str:
+        """Return an endpoint's site, or "" if it has none."""
+        return self.sites.get(name, "")
+
+    def in_site(self, site: str, names: Iterable[str]) -> list[str]:
+        """Return those of `names` that are in a site."""
+        return [name for name in names if self.sites.get(name, "") == site]
+
     def are_joined(self, a: str, b: str) -> bool:
         return self.is_open(a, b) and self.is_open(b, a)
 

@@ -162,7 +162,8 @@ def _drain(world: World) -> None:
 def _read(world: World, keys: list[bytes], read_ms: int) -> list[FinalReader]:
     rng = random.Random(f"{world.seed}/readers")
     members = [name for name in world.running if world.census.inside(name)]
-    readers = {name: FinalReader(name, world, rng) for name in members}
+    sites = dict.fromkeys(map(world.network.site_of, world.census.owners))  # except retired ones
+    readers = {x: FinalReader(x, world, rng) for x in members if world.network.site_of(x) in sites}
     names = list(readers)
     asked: dict[str, list[bytes]] = {name: [] for name in names}
     for key in keys:

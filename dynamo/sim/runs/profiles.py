@@ -14,6 +14,8 @@
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
     available   clients with `always_available`, in long network partitions and during ring changes
     hot         up to 128 concurrent writes to a few keys; odd seeds have no faults
+    replicas    `membership`, in which operators also change the replication factor
+    sites       two or three sites that are cut off, added, resized, retired, wiped and destroyed
 
 A profile is a function from a seed to a `Draw`.
 """
@@ -23,23 +25,26 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.checkers.oracle import NEVER_MS
 from dynamo.sim.clients.client_profiles import generate_clients, strict, with_extra_actions
-from dynamo.sim.clients.workload import ClientProfile
+from dynamo.sim.clients.workload import OWN_LEVELS, ClientProfile
 from dynamo.sim.failures import force
-from dynamo.sim.failures.faults import CUTS, KINDS, LOSSES, SPLITS
+from dynamo.sim.failures.faults import CUTS, KINDS, LINKS, LOSSES, SPLITS
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs import ring_changes
+from dynamo.sim.runs import ring_changes, site_changes
 from dynamo.sim.runs.scenario import Draw
 
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
 BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
 BROKEN = ("dead", "paused", "deaf", "mute", "flapping")  # ways in which a host may stay broken
+DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))
+LAGGING = (("copies lost", 0.3), ("repair lost", 0.7))  # forced, so that replicas often differ
 
 # Extreme but valid settings: tables of one entry, batches of one row, timeouts of 1 ms.
 EXTREMES: dict[str, tuple[int, ...]] = {
@@ -449,6 +454,96 @@ def hot(seed: int) -> Draw:
     )
 
 
+def replicas(seed: int) -> Draw:
+    """A ring whose replication factor changes. In one seed of three, its members do too."""
+    scenario, rng = membership(seed), random.Random(f"{seed}/replicas")
+    nodes, n, load_ms = rng.choice((4, 5, 5, 6)), rng.choice((2, 3, 3, 4, 5)), 4_000
+    level = rng.choice((0, 0, 2)) if n <= 3 else 0  # with 2, plans for other N are refused
+    config = replace(scenario.config, n=n, r=level, w=level, partitions=rng.choice((4, 8)))
+    generator = ring_changes.StepGenerator(rng, [f"n{i + 1}" for i in range(nodes)], load_ms, 3)
+    if seed % 3 == 0:
+        generator.draw()
+    return replace(
+        scenario,
+        profile="replicas",
+        nodes=nodes,
+        config=replace(config, gossip_ms=200, ids_max=500_000),
+        steps=generator.draw_replicas(),
+        kinds=(*scenario.kinds, *rng.choice(DISK_LOSSES)),
+        habits=tuple(_varied_client(rng, config, "") for _ in range(4)),
+        forced=rng.choice(((), (), LAGGING)),
+        load_ms=load_ms,
+        drift=(),
+    )
+
+
+VARIED_ACTIONS = (
+    *("blind", "auto", "remove", "cold", "chain", "churn", "borrow", "change", "extend", "count"),
+    *("tag", "fill", "last", "guard", "row", "range", "session"),
+)
+
+
+def _varied_client(rng: random.Random, config: Config, site: str) -> ClientProfile:
+    """Return a client with a few kinds of action, which usually uses strict quorums."""
+    weights = dict.fromkeys(rng.sample(VARIED_ACTIONS, 5), 10)
+    is_strict = rng.random() < 0.6
+    return ClientProfile(
+        {"read": 40, "modify": 20, "scan": 1, **weights},
+        keys=8,
+        think_ms=rng.choice((40, 80)),
+        timeout_ms=rng.choice((400, 900)),
+        levels=strict(config, config.n) if is_strict else OWN_LEVELS,
+        sloppy=rng.random() < 0.8,
+        wandering=rng.random() < 0.2,
+        mixed=not is_strict and rng.random() < 0.3,
+        mortal=rng.choice((0.0, 0.0, 0.0, 0.1)),
+        always_available=not is_strict and rng.random() < 0.5,
+        site=site,
+    )
+
+
+def sites(seed: int) -> Draw:
+    """Sites with delay between them, each with its own clients. See `site_changes`."""
+    scenario, rng = available(3 * seed + 1), random.Random(f"{seed}/sites")
+    config = replace(
+        scenario.config,
+        n=rng.choice((2, 3, 3, 3)),
+        first_site=site_changes.SITES[0],
+        partitions=rng.choice((2, 4)),
+        probe_ms=rng.choice((200, 500, 500)),
+        probe_timeout_ms=100,
+        suspicion_ms=rng.choice((200, 400)),
+        background_timeout_ms=400,
+        exchange_ms=rng.choice((500, 1_500)),
+    )
+    changes = site_changes.SiteStepGenerator(rng, config.n)
+    steps = changes.draw(seed)
+    clients = [
+        replace(_varied_client(rng, config, site), spanning=rng.choice((0.0, 0.1, 0.3)))
+        for site in (*changes.members, *changes.members, "")
+    ]
+    kinds = ("site", "site", *rng.sample((*ring_changes.CALM, *LINKS), 3), *rng.choice(DISK_LOSSES))
+    return replace(
+        scenario,
+        seed=seed,
+        profile="sites",
+        nodes=len(changes.first),
+        sites=changes.first,
+        site_delay_ms=rng.choice((5, 20, 40)),
+        config=config,
+        steps=steps,
+        habits=tuple(clients),
+        watchers=rng.choice((0, 0, 2)),
+        kinds=kinds if rng.random() < 0.9 else (),
+        forced=rng.choice(((), (), LAGGING)),
+        every_ms=rng.choice((300, 800, 2_000)),
+        longest_ms=rng.choice((500, 1_500, 4_000)),
+        load_ms=site_changes.LOAD_MS,
+        encode=seed % 16 == 7,
+        drift=(),
+    )
+
+
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default,
     "short": short,
@@ -464,6 +559,8 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "wan": wan,
     "available": available,
     "hot": hot,
+    "replicas": replicas,
+    "sites": sites,
 }
 
 
@@ -547,7 +644,8 @@ def _extreme(rng: random.Random, config: Config) -> Config:
     of its replacement. The oracle counts that as a retry sibling, like a duplicate that reappears.
     """
     names = list(EXTREMES)
-    changes = {name: rng.choice(EXTREMES[name]) for name in rng.sample(names, rng.randrange(1, 4))}
+    chosen = rng.sample(names, rng.randrange(1, 4))
+    changes: dict[str, Any] = {name: rng.choice(EXTREMES[name]) for name in chosen}
     return replace(config, **changes)
 
 

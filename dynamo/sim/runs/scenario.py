@@ -51,6 +51,9 @@ class Draw:
     steps: tuple[Step, ...] = ()  # operator actions; see `operators`
     zones: tuple[str, ...] = ()  # assigned to the nodes round-robin
     watchers: int = 0  # clients that watch the groups and their keys
+    # The site of each node. The first site founds the ring, and the others join before the load.
+    sites: tuple[str, ...] = ()
+    site_delay_ms: int = 0  # one way
 
     @property
     def names(self) -> list[str]:
@@ -74,9 +77,9 @@ class Draw:
 
     @property
     def faultless(self) -> bool:
-        """Whether no fault, network problem or ring change is injected."""
+        """Whether no fault, network problem or ring change is injected into a single site."""
         faults = self.kinds or self.faults or self.forced or self.broken or self.steps
-        return not faults and self.weather == NetworkConditions()
+        return not (faults or self.sites) and self.weather == NetworkConditions()
 
     @property
     def buries(self) -> bool:
@@ -110,6 +113,8 @@ class Draw:
         ]
         if any(self.drift):
             lines.append(f"  clock drift {self.drift} ppm")
+        if self.sites:
+            lines.append(f"  sites {' '.join(self.sites)}, {self.site_delay_ms} ms apart")
         if self.forced:
             lines.append(f"  forced {', '.join(f'{name} {x:g}' for name, x in self.forced)}")
         if self.steps:
@@ -143,8 +148,9 @@ def _describe_fault(fault: Fault) -> str:
 
 def _describe_step(step: Step) -> str:
     """Describe an operator step: "after 812 ms join n6 n7"."""
-    weight = f" to {step.weight}" if step.verb == "reweight" else ""
-    return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}"
+    weight = f" to {step.weight}" if step.verb in ("reweight", "replicas") else ""
+    site = f" in {step.site}" if step.site else ""
+    return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}{site}"
 
 
 def _non_defaults(thing: Any) -> str:

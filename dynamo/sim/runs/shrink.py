@@ -200,7 +200,7 @@ class Shrinker:
             if min(now, slow[name]) < middle < max(now, slow[name]):
                 yield from self._config({name: middle})
 
-    def _config(self, changes: dict[str, int], chances: int = 1, slack: float = 1.0) -> Trying:
+    def _config(self, changes: dict[str, Any], chances: int = 1, slack: float = 1.0) -> Trying:
         try:
             config = replace(self.best.config, **changes)
         except ValueError:  # incompatible settings
@@ -243,7 +243,7 @@ class Shrinker:
             if name not in ("probe_ms", "exchange_ms", "partitions", "n"):
                 yield from self._config({name: getattr(usual, name)}, slack=SLACK)
         ordinary = {"encode": False, "split": False, "notice_lost": True, "work_ms": 0}
-        ordinary.update(_defaults(Draw, "profile", "faults"))
+        ordinary.update(_defaults(Draw, "profile", "faults", "sites"))
         for name, value in ordinary.items():
             yield from self._try(self._with(name, value), slack=SLACK)
             # If a tuple, such as the forced points, cannot be emptied, remove single items.
@@ -257,7 +257,8 @@ class Shrinker:
 
     def _client_options(self) -> Steps:
         """Reduce the clients' kinds of actions, and reset their options."""
-        ordinary = _defaults(ClientProfile, "keys", "think_ms", "timeout_ms", "loner", "acts")
+        kept = ("keys", "think_ms", "timeout_ms", "loner", "acts", "site")
+        ordinary = _defaults(ClientProfile, *kept)
         for i in range(len(self.best.habits)):
             if (client := self.best.habits[i]) is None:
                 continue

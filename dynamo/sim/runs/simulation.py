@@ -21,8 +21,9 @@ from dataclasses import dataclass
 
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
-from dynamo.sim.admin.operators import StepRunner
+from dynamo.sim.admin.operators import Operator, Step, StepRunner
 from dynamo.sim.checkers.handoff import HandoffChecker
+from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.checkers.lww import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
 from dynamo.sim.clients.actions import BUCKETS, choose
@@ -85,28 +86,9 @@ def run(
     `tracing` computes the digest. `brief` stops at the first violation.
     """
     scenario = draw(what) if isinstance(what, int) else what
-    seed = scenario.seed
     oracle = Oracle(scenario.cuts, brief)
-    network = Network(random.Random(f"{seed}/network"), scenario.weather)
-    world = World(
-        seed,
-        scenario.names,
-        scenario.config,
-        network,
-        oracle,
-        encode=scenario.encode,
-        split=scenario.split,
-        notice_lost=scenario.notice_lost,
-        work_ms=scenario.work_ms,
-        durability=scenario.durability,
-        interval_ms=scenario.interval_ms,
-        drift=scenario.drift,
-        zones=scenario.zones,
-    )
+    world = _world_of(scenario, oracle)
     world.logging, world.tracing = logging, tracing
-    world.buries, world.faultless = scenario.buries, scenario.faultless
-    if scenario.profile == "wan":
-        world.judges = [*world.judges, HandoffChecker(world)]
     rested_ms = -1
     clients: list[SimClient] = []
     with Memoized(), ForcedBranches(world, scenario.forced) as forced:
@@ -144,6 +126,37 @@ def run(
     )
 
 
+def _world_of(scenario: Draw, oracle: Oracle) -> World:
+    """Create a world with the hosts of the first site, and the checkers of the scenario."""
+    seed = scenario.seed
+    network = Network(random.Random(f"{seed}/network"), scenario.weather)
+    network.sites = dict(zip(scenario.names, scenario.sites, strict=False))
+    network.site_delay_ms = scenario.site_delay_ms
+    world = World(
+        seed,
+        network.in_site(network.site_of("n1"), scenario.names),
+        scenario.config,
+        network,
+        oracle,
+        encode=scenario.encode,
+        split=scenario.split,
+        notice_lost=scenario.notice_lost,
+        work_ms=scenario.work_ms,
+        durability=scenario.durability,
+        interval_ms=scenario.interval_ms,
+        drift=scenario.drift,
+        zones=scenario.zones,
+    )
+    world.buries, world.faultless = scenario.buries, scenario.faultless
+    counts = [step.weight for step in scenario.steps if step.verb == "replicas"]
+    world.census.n_max = max([scenario.config.n, *counts])
+    if scenario.profile == "wan":
+        world.judges = [*world.judges, HandoffChecker(world)]
+    if scenario.sites:
+        world.judges = [*world.judges, LagChecker(world)]
+    return world
+
+
 def faults_of(scenario: Draw) -> tuple[Fault, ...]:
     """Return the scenario's faults, with times relative to the first operation."""
     if scenario.faults is not None:
@@ -165,10 +178,11 @@ def _load(
     scenario: Draw, world: World, forced: ForcedBranches, clients: list[SimClient]
 ) -> WatchClients:
     """Run the clients through the fault and liveness phases, until all have finished."""
-    for name in scenario.names:
+    for name in world.hosts:
         world.start(name)
     world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
+    _add_sites(scenario, world)
     for action, (bucket, properties) in BUCKETS.items():
         if any(profile and action in profile.weights for profile in scenario.habits):
             install(world, bucket, properties)
@@ -185,7 +199,7 @@ def _load(
             client.begin(began_ms + rng.randrange(50), choose)
     watches = WatchClients(world, scenario.watchers, scenario.load_ms, scenario.faultless)
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
-    nemesis = Nemesis(world, scenario.singly, faults, scenario.w)
+    nemesis = Nemesis(world, scenario.singly, faults, w=0)
     changes = StepRunner(world, nemesis.limits, scenario.steps)
     if scenario.broken:
         world.run_until(until_ms - scenario.core_ms)
@@ -201,6 +215,24 @@ def _load(
     changes.remove_lost_nodes()
     world.oracle.nothing_open(world.now_ms)
     return watches
+
+
+def _add_sites(scenario: Draw, world: World) -> None:
+    """Add the sites other than the first, each with the founding N, and wait until they serve."""
+    for number, site in enumerate(list(dict.fromkeys(scenario.sites))[1:]):
+        names = tuple(world.network.in_site(site, scenario.names))
+        for name in names:
+            world.add_host(name, site)
+            world.start(name)
+        step = Step(0, "replicas", names, weight=scenario.config.n, site=site)
+        operator = Operator(world, step, -1 - number)
+        operator.begin()
+        while operator.busy:
+            world.run_until(world.now_ms + 50)
+        if not operator.task:
+            world.oracle.accuse("I10", b"", f"a healthy ring did not accept the site {site}")
+    if scenario.sites:
+        _await_convergence(scenario, world)
 
 
 def _drain(world: World, until_ms: int) -> None:
@@ -231,7 +263,7 @@ def _convergence_limit_ms(scenario: Draw, world: World) -> int:
     storm_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
     if "freeze" in scenario.kinds:
         storm_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
-    if scenario.steps:  # a newly committed change must finish at its rate limit
+    if scenario.steps or scenario.sites:  # a newly committed change must finish at its rate limit
         storm_ms += 30_000 + 100 * scenario.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())
         storm_ms += 1_000 * size * len(scenario.steps) // scenario.config.transfer_bytes_per_s
