@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from dynamo.admin.health.report import HealthFinding, HealthReport
     from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
     from dynamo.admin.progress import ProgressReport
-    from dynamo.admin.status import NodeStatus, RingStatus
+    from dynamo.admin.site_lag import SiteLag
+    from dynamo.admin.status import NodeStatus, RingStatus, SiteStatus
 
 __all__ = [
     "AdminClient",
@@ -43,6 +44,8 @@ __all__ = [
     "Refused",
     "RepairResult",
     "RingStatus",
+    "SiteLag",
+    "SiteStatus",
     "TaskEnded",
     "Unfinished",
     "Unhealthy",
@@ -58,7 +61,8 @@ _MODULES = {
     "health.report": ("HealthFinding", "HealthReport"),
     "operations": ("ChangePlan", "ChangeTask", "RepairResult"),
     "progress": ("ProgressReport",),
-    "status": ("NodeStatus", "RingStatus"),
+    "site_lag": ("SiteLag",),
+    "status": ("NodeStatus", "RingStatus", "SiteStatus"),
 }
 
 

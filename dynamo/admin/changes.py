@@ -27,7 +27,7 @@ CHANGE_S = 10.0
 DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
 # How long the nodes of a new ring may take to learn that all members support sites.
 SITE_SUPPORT_S = 2.0
-REPLICAS_MAX = 255
+REPLICAS_MAX = 255  # as in `core.cluster.items`, which is slow to import
 
 
 class ContactNode(NamedTuple):
@@ -229,9 +229,20 @@ def stage_change(
     return send_change(connection, contact, reports.STAGE, change)["staged"]
 
 
-def staged_for(contact: ContactNode, node: str) -> list[reports.StagedChange]:
-    """Return the changes staged for a node or site, or all of them if `node` is ""."""
-    return [change for change in contact.staged if node in ("", change["node"], change.get("site"))]
+def staged_for(
+    connection: AdminConnection, contact: ContactNode, name: str
+) -> list[reports.StagedChange]:
+    """Return the changes staged for a node, or else for a site, or all if `name` is ""."""
+    own = [change for change in contact.staged if name in ("", change["node"])]
+    if own or not contact.staged:
+        return own
+    ring = connection.ring()
+    first = ring.sites[0].name if ring.sites else ""  # which a join does not name
+    return [
+        change
+        for change in contact.staged
+        if name == (change.get("site") or ring.site_of(change["node"]) or first)
+    ]
 
 
 def clear_staged(

@@ -13,6 +13,7 @@ from dynamo.admin.health.report import HealthReport, await_health, health_report
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.operations import RingOperations
 from dynamo.admin.progress import ProgressCallback, ignore_progress
+from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.status import RingStatus, ring_status
 from dynamo.admin.survey import collect_survey
 from dynamo.client.errors import ConfigurationError
@@ -49,10 +50,11 @@ class AdminClient(RingOperations):
     """
 
     def status(self) -> RingStatus:
-        """Return the ring's settings and the state of every member, up or down."""
+        """Return the ring's settings, the state of every member and site, and the lag."""
         with self._connection.suggestions():
             survey = collect_survey(self._connection)
-            return ring_status(survey, fetch_membership(self._connection, survey))
+            membership = fetch_membership(self._connection, survey)
+            return ring_status(survey, membership, measure_lag(self._connection, survey))
 
     def health(
         self, wait: Seconds | None = None, *, progress: ProgressCallback | None = None
@@ -71,11 +73,11 @@ class AdminClient(RingOperations):
     def availability(self, *without: str) -> AvailabilityReport:
         """Predict the share of keys that could not be read or written if these nodes failed now.
 
-        Each argument is a node's name or "zone=NAME". Nodes that are already down count too.
-        Raises Refused for an unknown node or zone.
+        Each argument is a node's name, "zone=NAME" or "site=NAME". Nodes that are already down
+        count too. Raises Refused for an unknown one.
         """
         if not all(isinstance(item, str) for item in without):
-            raise ConfigurationError(f"pass each node or zone as a string, not {without!r}")
+            raise ConfigurationError(f"pass each node, zone or site as a string, not {without!r}")
         with self._connection.suggestions():
             return predict_availability(self._connection, collect_basic(self._connection), without)
 

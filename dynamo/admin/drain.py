@@ -42,7 +42,7 @@ def await_hint_delivery(
 
     def final_status() -> reports.Status | None:
         nonlocal total
-        status = connection.transport.status(
+        status: reports.Status | None = connection.transport.status(
             {node.name: node.address}, reports.STATUS, connection.query_timeout
         ).get(node.name)
         if status is None:
@@ -66,14 +66,12 @@ def await_hint_delivery(
 
 
 def check_safe_to_stop(survey: Survey, name: str) -> None:
-    """Raise Refused if a partition would fall below W live replicas without `name`."""
-    before = set(survey.partitions_below(survey.w))
-    affected = [
-        partition
-        for partition in survey.partitions_below(survey.w, without=[name])
-        if partition not in before
-    ]
-    if not affected:
+    """Raise Refused if a partition would fall below W live replicas in the site of `name`."""
+    site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
+    survey = survey.by_site().get(site, survey)
+    before = survey.partitions_without_quorum(survey.ring.w)
+    affected = {*survey.partitions_without_quorum(survey.ring.w, without=[name])} - {*before}
+    if not affected or not survey.serves_clients:
         return
     part = 100 * len(affected) / len(survey.ring.owners)
     away = [other for other in survey.unavailable if other != name]
@@ -84,7 +82,7 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
     )
     raise Refused(
         f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
-        f"W={survey.w} live replicas{because}",
+        f"W={survey.w} live replicas{site and f' in site {site}'}{because}",
         hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
         "with --force",
     )

@@ -26,13 +26,18 @@ def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: reply["peers"] for name, reply in survey.replies.items()}
-    return key_view.view_of(details, survey.states(), peers, int(time.time() * 1000))
+    view = key_view.view_of(details, survey.states(), peers, int(time.time() * 1000))
+    if survey.ring.is_multi_site:
+        for version in view.versions:
+            version.site = survey.ring.site_of(version.name)
+    return view
 
 
 def role(version: NodeVersion) -> str:
+    text = f"hint {version.role}" if version.role else "next fallback"
     if version.is_replica:
-        return f"replica {version.position}"
-    return f"hint {version.role}" if version.role else "next fallback"
+        text = f"replica {version.position}"
+    return f"{text} ({version.site})" if version.site else text
 
 
 def decoded(value: Value) -> Any:
@@ -91,7 +96,9 @@ def next_step(view: KeyView, key: str, **where: object) -> str:
     if not view.values and any(version.corrupt for version in view.versions):
         return f"{suggest.command('repair', read=True)}\nThis searches for an intact replica."
     if not all(version.current for version in view.versions if version.is_replica):
-        return f"{suggest.command('get', key, r='all', **where)}\nThis triggers read repair."
+        sites = "all" if any(version.site for version in view.versions) else None
+        get = suggest.command("get", key, r="all", sites=sites, **where)
+        return f"{get}\nThis triggers read repair."
     if view.shown:
         return suggest.command("get", key, **where)
     return suggest.command("put", key, "VALUE", **where)

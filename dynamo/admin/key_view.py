@@ -60,6 +60,7 @@ class NodeVersion:
     lacks: list[Value] = field(default_factory=list)
     superseded: int = 0
     position: int = 0  # in the preference list, from 1; 0 if the node is not a replica
+    site: str = ""  # only in a ring with several sites
 
     @property
     def is_replica(self) -> bool:
@@ -137,7 +138,9 @@ def view_of(
     """
     first = next(iter(replies.values()))
     owners: list[str] = first["owners"]
-    fallbacks: list[str] = first["fallbacks"]
+    # A node may list only the fallback nodes of its own site.
+    listed = dict.fromkeys(name for reply in replies.values() for name in reply["fallbacks"])
+    fallbacks = [name for name in listed if name not in owners]
     objects = [obj for reply in replies.values() for obj in _objects(reply)]
     values = _current(objects)
     coordinators = _coordinators(replies, [*owners, *fallbacks])

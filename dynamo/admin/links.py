@@ -11,12 +11,14 @@ from dynamo.admin.survey import Survey
 class LinkSummary(NamedTuple):
     """`state` is self, unknown, down, silent, lossy, suspect or up.
 
-    `ms` is the typical round-trip time of a link that is up, or 0 if it is not known.
+    `ms` is the typical round-trip time of a link that is up, or 0 if it is not known. `excess_ms`
+    omits the lowest round-trip time between different sites, whose distance is not a fault.
     """
 
     state: str
     text: str
     ms: int = 0
+    excess_ms: int = 0
 
 
 def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
@@ -35,4 +37,7 @@ def link_summary(survey: Survey, source: str, target: str) -> LinkSummary:
         return LinkSummary("unknown", "?")
     if stats.share_lost >= LOSS_RATIO:
         return LinkSummary("lossy", f"lost {100 * stats.share_lost:.0f} %")
-    return LinkSummary("up", str(stats.ms or "<1"), stats.ms)
+    ring = survey.ring
+    is_remote = ring.is_multi_site and ring.site_of(source) != ring.site_of(target)
+    distance_ms = stats.least_ms if is_remote else 0
+    return LinkSummary("up", str(stats.ms or "<1"), stats.ms, stats.ms - distance_ms)

@@ -5,6 +5,7 @@ Queries the nodes that responded to the survey. Nodes too old to support these q
 
 from __future__ import annotations
 
+from collections.abc import Set
 from functools import cached_property
 from typing import Any
 
@@ -76,6 +77,16 @@ class Membership:
         for partition, (_, phase, current, _) in enumerate(self._ownerships):
             goal = goals[partition] if partition < len(goals) else ()
             if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(current)):
+                partition_ids.append(partition)
+        return partition_ids
+
+    def moving_among(self, names: Set[str]) -> list[int]:
+        """Return the moving partitions that one of these nodes has yet to receive or hand off."""
+        partition_ids = []
+        for partition in self.moving:
+            _, _, current, coming = self._ownerships[partition]
+            goal = self._goals[partition] if partition < len(self._goals) else ()
+            if ({*current} ^ {*(goal or coming)}) & names:
                 partition_ids.append(partition)
         return partition_ids
 

@@ -180,7 +180,7 @@ class RingOperations:
             _check_names(name)
         with self._connection.suggestions():
             contact = changes.choose_contact(self._connection)
-            if changes.staged_for(contact, name or ""):
+            if changes.staged_for(self._connection, contact, name or ""):
                 changes.clear_staged(self._connection, contact, name or "")
 
     # --- plans and tasks --------------------------------------------------------------------------

@@ -192,18 +192,36 @@ def _await_sync(
     """Wait for the partitions to sync, and return those that did not."""
     unsynced, total = partition_ids, len(partition_ids)
     triggered_at = time.monotonic()
+    sides = survey.site_sides() or [[site.name for site in survey.ring.sites]]
 
     def is_finished() -> bool:
         nonlocal unsynced, triggered_at
         if time.monotonic() - triggered_at >= RETRIGGER_S:
             triggered_at = time.monotonic()
             query_responding(connection, survey, reports.EXCHANGE)
-        unsynced = _unequal(_merkle_roots(connection, survey, unsynced))
+        roots = _merkle_roots(connection, survey, unsynced)
+        unsynced = _unequal(roots)
         progress(ProgressReport("partitions", total - len(unsynced), total))
-        return all(_has_unresponsive_replica(survey, partition) for partition in unsynced)
+        return not any(_can_sync(survey, sides, x, roots[x]) for x in unsynced)
 
     wait_until(is_finished, timeout, POLL_S)
     return unsynced
+
+
+def _can_sync(
+    survey: Survey, sides: list[list[str]], partition: int, roots: list[str | None]
+) -> bool:
+    """Whether replicas differ among the connected sites in which all of them respond."""
+    if not survey.ring.is_multi_site:
+        return not _has_unresponsive_replica(survey, partition)
+    owners, site_of = survey.ring.owners[partition], survey.ring.site_of
+    incomplete = {site_of(name) for name in owners if name not in survey.replies}
+    for side in sides:
+        sites = {*side} - incomplete
+        hashes = [root for name, root in zip(owners, roots, strict=True) if site_of(name) in sites]
+        if _unequal({partition: hashes}):
+            return True
+    return False
 
 
 def _await_ready(connection: AdminConnection) -> Survey:

@@ -22,6 +22,7 @@ from dynamo.admin.changes import (
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import wait_until
+from dynamo.admin.tasks import filling_sites
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
@@ -117,6 +118,9 @@ class RingChange:
                 blockers.append(
                     f"{', '.join(leaving)} {_is(leaving)} still leaving (from {node.name})"
                 )
+        if not blockers:
+            filling = filling_sites(self._connection, addresses, ROUND_S)
+            blockers = [f"the site {site} is still filling" for site in sorted(filling)]
         return blockers
 
 

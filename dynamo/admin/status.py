@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from dynamo.admin.health.findings import CheckInput
+from dynamo.admin.health.node_checks import site_availability
 from dynamo.admin.health.verdict import Verdict
 from dynamo.admin.membership import NOT_JOINED, Membership
 from dynamo.admin.membership import as_json as membership_json
+from dynamo.admin.site_lag import SiteLag
 from dynamo.admin.survey import Survey
+from dynamo.core.base.messages import SERVING
 
 
 @dataclass(frozen=True)
 class NodeStatus:
     """One member of the ring.
 
-    `state` is "up", "suspect" or "down", according to most nodes. `transition` is "joining",
-    "leaving", "left" or "removed" while a change is moving the node's partitions, and otherwise "".
-    The attributes after `responding` are None if the node did not respond to this client.
+    `state` is "up", "suspect" or "down", according to most nodes of its site. `transition` is
+    "joining", "leaving", "left" or "removed" while a change is moving the node's partitions, and
+    otherwise "". `version` to `drained` are None if the node did not respond to this client.
     """
 
     name: str
@@ -32,11 +36,34 @@ class NodeStatus:
     keys: int | None = None
     hints: int | None = None  # held for other nodes
     drained: bool | None = None
+    # "" if a member does not support sites. Earlier programs compare instances without it.
+    site: str = field(default="", compare=False)
+
+
+@dataclass(frozen=True)
+class SiteStatus:
+    """One site, with its replication factor `n`, its default levels, and its members' names.
+
+    `state` is "serving", "filling", "retiring" or "empty". `available` says whether it is serving
+    and can read and write all keys, and is None if none of its nodes responded to this client.
+    """
+
+    name: str
+    state: str
+    n: int
+    r: int
+    w: int
+    nodes: tuple[str, ...]
+    available: bool | None
 
 
 @dataclass(frozen=True)
 class RingStatus:
-    """A ring's name, its replication settings, and its members in order of name."""
+    """A ring's name, its replication settings, and its members in order of name.
+
+    `sites` are oldest first, and `n`, `r` and `w` are those of the oldest. `lag` is empty unless
+    there are several.
+    """
 
     cluster: str
     n: int
@@ -44,12 +71,30 @@ class RingStatus:
     w: int
     partitions: int
     nodes: tuple[NodeStatus, ...]
+    sites: tuple[SiteStatus, ...] = ()
+    lag: tuple[SiteLag, ...] = ()
 
 
-def ring_status(survey: Survey, membership: Membership) -> RingStatus:
+def ring_status(survey: Survey, membership: Membership, lag: Sequence[SiteLag] = ()) -> RingStatus:
     ring = survey.ring
     nodes = tuple(_node_status(survey, membership, name) for name in ring.nodes)
-    return RingStatus(ring.cluster, ring.n, survey.r, survey.w, ring.partitions, nodes)
+    settings = ring.cluster, ring.n, survey.r, survey.w, ring.partitions
+    return RingStatus(*settings, nodes, tuple(site_statuses(survey, membership)), tuple(lag))
+
+
+def site_statuses(survey: Survey, membership: Membership) -> list[SiteStatus]:
+    """Return each site's status, oldest first."""
+    statuses = []
+    for site, part in zip(survey.ring.sites, survey.by_site().values(), strict=False):
+        is_available = site.state == SERVING and not any(
+            site_availability(CheckInput(part, membership))
+        )
+        r, w = (part.r, part.w) if part.ring.n else (0, 0)
+        available = is_available if part.replies else None
+        statuses.append(
+            SiteStatus(site.name, site.state, site.n, r, w, tuple(part.ring.nodes), available)
+        )
+    return statuses
 
 
 def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatus:
@@ -62,6 +107,7 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
         # One node can list a new member before another has learned of the commit.
         transition="joining" if transition == NOT_JOINED else transition,
         responding=reply is not None,
+        site=survey.ring.site_of(name),
     )
     if reply is None:
         return node
@@ -75,7 +121,9 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
     )
 
 
-def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict[str, Any]:
+def status_json(
+    survey: Survey, membership: Membership, health: Verdict, lag: Sequence[SiteLag] = ()
+) -> dict[str, Any]:
     """Return the --json output of `status` and `health`."""
     ring, shares = survey.ring, survey.shares()
     deleted, since_ms, kept_by = survey.tombstones()
@@ -86,6 +134,7 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
             "name": name,
             "address": str(address),
             "state": survey.state(name),
+            "site": ring.site_of(name),
             "zone": membership.zone(name),
             "wish": membership.transition(name),
             "answers": name in survey.replies,
@@ -93,7 +142,7 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
         }
         kept = ["ready", "up_ms", "durability", "keys", "pending", "hints", "hint_bytes"]
         kept += ["corrupt", "gaps", "door", "counting", "behind"]
-        node |= {field: reply.get(field) for field in kept}
+        node |= {key: reply.get(key) for key in kept}
         node |= {"version": survey.version(name), "build": reply.get("build")}
         node["began_empty"] = bool(reply.get("began_empty"))
         nodes.append(node | dict(zip(("primary", "replica"), shares[name], strict=True)))
@@ -110,6 +159,8 @@ def status_json(survey: Survey, membership: Membership, health: Verdict) -> dict
             "r": survey.r,
             "w": survey.w,
         },
+        "sites": [asdict(site) for site in site_statuses(survey, membership)],
+        "lag": [asdict(pair) for pair in lag],
         "duplicates": [
             {
                 "name": x.name,

@@ -1,8 +1,9 @@
 """Collect the status of all members concurrently, tolerating nodes that are down.
 
-A node's state is the majority view of the responding nodes, because that determines whether it
-receives replicated writes, even if this command can reach it. Nodes reported down get only a short
-timeout. Queries have no side effects (in riak#754, polling vnode status prevented handoff).
+A node's state is the majority view of the responding nodes of its site, because that determines
+whether it receives replicated writes, even if this command can reach it. Nodes reported down get
+only a short timeout. Queries have no side effects (in riak#754, polling vnode status prevented
+handoff).
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection, Topology
-from dynamo.client.formatting import join_words, natural_order, plural
+from dynamo.client.formatting import join_words, natural_order, plural, sides_text
 from dynamo.core.base import reports
-from dynamo.core.quorum.levels import quorum
+from dynamo.core.base.messages import RETIRING, SERVING
+from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.version import FIRST_VERSION
 
 if TYPE_CHECKING:
@@ -96,27 +98,47 @@ class Survey(NamedTuple):
 
     @property
     def locked_out(self) -> list[str]:
-        """Members that run a release without groups in a ring that has them."""
+        """Members whose release is too old for the groups or sites that the ring uses."""
         reported = {x for reply in self.replies.values() for x in reply.get("locked_out", ())}
         return [name for name in self.ring.nodes if name in reported]
 
+    def by_site(self) -> dict[str, Survey]:
+        """Return a survey of each site by name, or this one as "" if the ring has a single site."""
+        if not self.ring.is_multi_site:
+            return {"": self}
+        surveys = {}
+        for site in self.ring.sites:
+            replies = {name: x for name, x in self.replies.items() if name in site.nodes}
+            surveys[site.name] = self._replace(ring=self.ring.of_site(site), replies=replies)
+        return surveys
+
+    def names_by_site(self) -> list[str]:
+        """Return the members in order of site, and then of name."""
+        names = [name for survey in self.by_site().values() for name in survey.ring.nodes]
+        return list(dict.fromkeys([*names, *self.ring.nodes]))
+
+    def _views_of(self, name: str) -> list[str | None]:
+        """Return a node's state at each other node of its site, or of all if that is silent."""
+        site = next((site.nodes for site in self.ring.sites if name in site.nodes), ())
+        is_local = self.ring.is_multi_site and not self.replies.keys().isdisjoint(site)
+        voters = [peer for peer in site if peer in self.replies] if is_local else self.replies
+        return [self.replies[peer]["peers"].get(name) for peer in voters if peer != name]
+
     def state(self, name: str) -> str:
         """Return the majority view of a node: up, suspect or down."""
-        votes = Counter(
-            reply["peers"][name] for reply in self.replies.values() if name in reply["peers"]
-        )
+        if name in self.locked_out:
+            return "down"
+        votes = Counter(filter(None, self._views_of(name)))
         responded = name in self.replies
         if not votes:
             return "up" if responded else "down"
-        if name in self.locked_out:
-            return "down"
         majority = max(STATES, key=lambda state: votes[state])
         # It did not respond to this survey, although its peers consider it up.
         return "suspect" if majority == "up" and not responded else majority
 
     def is_up_for_peers(self, name: str) -> bool:
         """Whether most responding nodes consider this node up."""
-        votes = [reply["peers"].get(name) for peer, reply in self.replies.items() if peer != name]
+        votes = self._views_of(name)
         return votes.count("up") >= quorum(len(votes))
 
     def silent_s(self, name: str) -> float | None:
@@ -231,12 +253,27 @@ class Survey(NamedTuple):
             groups.append(sorted(group, key=natural_order))
         return groups
 
+    def site_sides(self) -> list[list[str]]:
+        """Return `sides` as site names. Empty unless a network partition separates whole sites."""
+        sides = [[*dict.fromkeys(map(self.ring.site_of, side))] for side in self.sides()]
+        sites = [site for side in sides for site in side]
+        return sides if len(sides) > 1 and len(sites) == len({*sites}) else []
+
     def are_connected(self, one: str, other: str) -> bool:
         """Whether at least one of two responding nodes does not consider the other down."""
         views = (self.replies[one]["peers"].get(other), self.replies[other]["peers"].get(one))
         return any(view != "down" for view in views)
 
-    # --- availability -----------------------------------------------------------------------------
+    # --- availability, in a ring or survey of one site --------------------------------------------
+
+    @property
+    def site_state(self) -> str:
+        """The state of the site (see `messages.Site`)."""
+        return self.ring.sites[0].state if self.ring.sites else SERVING
+
+    @property
+    def serves_clients(self) -> bool:
+        return self.site_state in (SERVING, RETIRING)
 
     @property
     def r(self) -> int:
@@ -255,9 +292,24 @@ class Survey(NamedTuple):
             if sum(name not in gone for name in owners) < needed
         ]
 
+    def partitions_without_quorum(self, level: int, without: Iterable[str] = ()) -> list[int]:
+        """Like `partitions_below`, for a consistency level, where 0 means a majority.
+
+        The level is resolved per partition, because their replica counts differ while N changes.
+        """
+        gone = {*self.unavailable, *without}
+        return [
+            partition
+            for partition, owners in enumerate(self.ring.owners)
+            if owners and len({*owners} - gone) < resolve_level(level, 0, len(owners))
+        ]
+
+    # --- ownership --------------------------------------------------------------------------------
+
     def shares(self) -> dict[str, tuple[float, float]]:
-        """Each node's fraction of all keys as the primary, and as any replica."""
-        first = Counter(owners[0] for owners in self.ring.owners)
+        """Each node's fraction of all keys as the primary in its site, and as any replica."""
+        lists = [owners for site in self.by_site().values() for owners in site.ring.owners]
+        first = Counter(owners[0] for owners in lists if owners)
         any_ = Counter(name for owners in self.ring.owners for name in owners)
         total = len(self.ring.owners)
         return {name: (first[name] / total, any_[name] / total) for name in self.ring.nodes}
@@ -359,6 +411,13 @@ def describe_versions(survey: Survey) -> str:
 
 PARTITIONS_SHOWN = 5
 LOSS_FIX = "restore them from a backup, or run dynamo repair accept"
+
+
+def describe_partition(survey: Survey) -> str:
+    """Describe the sides of a network partition, by site if it separates whole sites."""
+    if sites := survey.site_sides():
+        return f"network partition between sites: {sides_text(sites)}"
+    return f"network partition: {sides_text(survey.sides())}"
 
 
 def describe_quarantine(name: str, keys: int) -> str:

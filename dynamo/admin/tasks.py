@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import chain
 
@@ -16,6 +16,8 @@ from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressReport, wait_until
 from dynamo.client.formatting import duration_text
 from dynamo.core.base import reports
+from dynamo.core.base.messages import FILLING
+from dynamo.net.addresses import Address
 
 RUNNING = "running"
 POLL_S = 0.25
@@ -123,21 +125,27 @@ def await_task(
         raise _still_running(task_id)
     if task["state"] == "done":
         with suppress(ConnectionError):
-            _await_other_sites(connection, task_id)
+            _await_open_sites(connection)
     return task
 
 
-def _await_other_sites(connection: AdminConnection, task_id: str) -> None:
-    """Wait until all nodes know that a task is done, so that a new site accepts clients."""
+def _await_open_sites(connection: AdminConnection) -> None:
+    """Wait for a new site to accept clients, which it does shortly after its task is done."""
     ring = connection.ring()
-
-    def is_known_everywhere() -> bool:
-        replies = connection.query(reports.TASKS, ring.nodes).values()
-        states = [{x["task"]: x["state"] for x in reply.get("tasks", ())} for reply in replies]
-        return all(known.get(task_id, RUNNING) != RUNNING for known in states)
-
     if ring.is_multi_site:
-        wait_until(is_known_everywhere, BUSY_S, POLL_S)
+        down = connection.reported_down(ring.nodes)
+        up = {name: address for name, address in ring.nodes.items() if name not in down}
+        wait_until(
+            lambda: not filling_sites(connection, up, connection.query_timeout), BUSY_S, POLL_S
+        )
+
+
+def filling_sites(
+    connection: AdminConnection, nodes: Mapping[str, Address], timeout: float
+) -> set[str]:
+    """Return the sites that any of these nodes reports as filling."""
+    rings = connection.transport.ring(nodes, timeout, 0).values()
+    return {site.name for ring in rings for site in ring.sites if site.state == FILLING}
 
 
 def _still_running(task_id: str) -> Unfinished:

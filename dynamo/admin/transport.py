@@ -170,10 +170,10 @@ class AdminTransport:
             reply.body,
         ), ""
 
-    def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
-        """Return the RING_IS, with all sites, of the first node that responds, if any does."""
+    def ring(self, nodes: Mapping[str, Address], timeout: float, enough: int = 1) -> dict[str, Any]:
+        """Return the RING_IS, with all sites, of the first nodes that respond (see `request`)."""
         messages = dict.fromkeys(nodes, m.Ring(REQ, _ms(timeout), 0, site=m.ALL_SITES))
-        responses = self._exchange(nodes, messages, timeout, enough=1)
+        responses = self._exchange(nodes, messages, timeout, enough)
         if self.pin is not None and not self.pin.tag:
             self.pin.tag = next((response.tag for response in responses.values()), b"")
         return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from heapq import nlargest
 from typing import Literal, TypeVar
 
-from dynamo.admin.connection import AdminConnection
+from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.admin.errors import Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress
 from dynamo.client.formatting import join_words
@@ -73,6 +73,12 @@ def reasons(nodes: dict[str, str]) -> str:
     return join_words([f"{name} {why}" for name, why in nodes.items()])
 
 
+def _preferred_nodes(ring: Topology, name: str) -> set[str]:
+    """Return the nodes of the site with this name, or else of the oldest site with replicas."""
+    sites = [site for site in ring.sites if site.name == name] or [x for x in ring.sites if x.n]
+    return {*sites[0].nodes} if sites else set()
+
+
 def _pages(
     connection: AdminConnection, query: reports.Query[Page], progress: ProgressCallback
 ) -> Iterator[Page]:
@@ -82,6 +88,7 @@ def _pages(
         partition: partition_range(partition)[0].hex() for partition in range(ring.partitions)
     }
     down = connection.reported_down(ring.nodes)  # asked only if no other replica is usable
+    local = _preferred_nodes(ring, connection.options().site)
     skipped: dict[str, str] = {}
     unsynced: set[tuple[str, int]] = set()
     failures: Counter[str] = Counter()
@@ -95,6 +102,7 @@ def _pages(
                 why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
                 raise Unhealthy(f"partition {partition} cannot be read: {why}")
             usable = [name for name in usable if name not in down] or usable
+            usable = [name for name in usable if name in local] or usable
             work[usable[partition % len(usable)]].append(cursor)
         queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
         replies = connection.transport.status_each(ring.nodes, queries, connection.query_timeout)

@@ -109,7 +109,9 @@ def _pages(
         fields = ScanParams(
             partition, survey.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1
         )
-        op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
+        # The client knows the names of only one site's nodes.
+        pin = str(survey.ring.nodes[node]) if survey.ring.is_multi_site else node
+        op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=pin)
         yield op
         page: m.ScanIs = response_of(op)
         return page

@@ -10,6 +10,7 @@ from typing import Self
 
 from dynamo.admin.client import AdminClient
 from dynamo.admin.health.collect import collect_all
+from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.suggest import error_message
 from dynamo.admin.survey import Survey
 from dynamo.client.errors import DynamoError
@@ -57,11 +58,12 @@ class Monitor:
         inputs = collect_all(self.connection)
         if not inputs.survey.replies:
             raise self.connection.unreachable(map(str, inputs.survey.ring.nodes.values()))
+        lag = measure_lag(self.connection, inputs.survey)
         now_s, current = time.time(), problems(inputs)
         with self._lock:
             self._history.record(now_s, inputs.metrics)
             self._timeline.record(now_s, inputs.survey, current)
-            self._snapshot = snapshot(inputs, current, self._history.latest)
+            self._snapshot = snapshot(inputs, current, self._history.latest, lag)
             self.survey, self._updated_s, self._error = inputs.survey, now_s, ""
 
     def _run(self) -> None:

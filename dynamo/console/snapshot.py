@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -12,11 +12,13 @@ from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.links import link_summary
+from dynamo.admin.site_lag import SiteLag
 from dynamo.admin.status import status_json
 from dynamo.admin.survey import Survey
 from dynamo.admin.transfers import transfer_rows
 from dynamo.client.formatting import natural_order
 from dynamo.console.history import RING, Point
+from dynamo.core.base.messages import SERVING
 
 MATRIX_NODES_MAX = 64
 TRANSFERS_MAX = 50
@@ -43,30 +45,40 @@ def problems(inputs: CheckInput) -> list[Problem]:
 
 
 def snapshot(
-    inputs: CheckInput, current: list[Problem], metrics: Mapping[str, Point]
+    inputs: CheckInput,
+    current: list[Problem],
+    metrics: Mapping[str, Point],
+    lag: Sequence[SiteLag] = (),
 ) -> dict[str, object]:
     """Return the output of `dynamo status --json`, extended with what the page draws."""
     survey = inputs.survey
-    result = status_json(survey, inputs.membership, verdict(inputs))
+    result = status_json(survey, inputs.membership, verdict(inputs), lag)
     for node in result["nodes"]:
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
+    under_replicated: set[int] = set()
+    for index, (name, site) in enumerate(survey.by_site().items()):
+        below = site.partitions_below(site.ring.n) if site.site_state == SERVING else []
+        under_replicated.update(below)
+        if name:
+            segments = _segments(site, inputs.membership.moving_among(site.ring.nodes.keys()))
+            result["sites"][index] |= {"segments": segments, "under_replicated": len(below)}
     return result | {
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.unavailable,
-        "under_replicated": len(survey.partitions_below(survey.ring.n)),
-        "segments": _segments(inputs),
+        "under_replicated": len(under_replicated),
+        "segments": _segments(survey, inputs.membership.moving),
         "transfers": list(islice(transfer_rows(inputs.transfers), TRANSFERS_MAX)),
         "matrix": _matrix(survey, current),
     }
 
 
-def _segments(inputs: CheckInput) -> list[dict[str, object]]:
+def _segments(survey: Survey, moving_ids: list[int]) -> list[dict[str, object]]:
     """Divide the ring into segments of `count` partitions that have the same replicas."""
-    moving = set(inputs.membership.moving)
+    moving = set(moving_ids)
     partitions = [
-        (owners, partition in moving) for partition, owners in enumerate(inputs.survey.ring.owners)
+        (owners, partition in moving) for partition, owners in enumerate(survey.ring.owners)
     ]
     runs = sorted(Counter(partitions).items(), key=lambda run: [*map(natural_order, run[0][0])])
     return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]
@@ -75,7 +87,8 @@ def _segments(inputs: CheckInput) -> list[dict[str, object]]:
 def _matrix(survey: Survey, current: list[Problem]) -> dict[str, object]:
     """Return the cells of `dynamo links`. In a large ring, nodes with findings are preferred."""
     preferred = dict.fromkeys([*(name for x in current for name in x.nodes), *survey.ring.nodes])
-    names = sorted(islice(preferred, MATRIX_NODES_MAX), key=natural_order)
+    shown = {*islice(preferred, MATRIX_NODES_MAX)}
+    names = [name for name in survey.names_by_site() if name in shown]
     rows = [[_cell(survey, source, target) for target in names] for source in names]
     return {"nodes": names, "rows": rows, "slow_ms": SLOW_MS}
 
@@ -83,4 +96,4 @@ def _matrix(survey: Survey, current: list[Problem]) -> dict[str, object]:
 def _cell(survey: Survey, source: str, target: str) -> tuple[str, str]:
     """Return a link's text and CSS class."""
     link = link_summary(survey, source, target)
-    return link.text, "warn" if link.ms >= SLOW_MS else LINK_CLASSES.get(link.state, "warn")
+    return link.text, "warn" if link.excess_ms >= SLOW_MS else LINK_CLASSES.get(link.state, "warn")

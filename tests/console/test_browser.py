@@ -13,6 +13,7 @@ import dynamo
 from dynamo.admin.connection import AdminConnection
 from tests.support import wheel
 from tests.support.browser import WAIT_MS, chromium, press, region
+from tests.support.fake_sites import FakeSites
 from tests.support.large_ring import LargeRing, console_of
 from tests.support.serving import served
 
@@ -209,3 +210,19 @@ def test_the_page_needs_the_token_once_and_loads_only_from_its_server(page):
         page.reload()
         expect(region(page, "Health")).to_have_css("background-color", "rgb(22, 28, 40)")
     assert all(url.startswith(base) and token not in url for url in [page.url, *requests])
+
+
+@pytest.mark.thorough
+def test_sites_and_their_lag_are_shown(page):
+    fake = FakeSites()
+    fake.nodes["n4"].state = fake.nodes["n5"].state = "down"
+    with console_of(fake) as link:
+        page.goto(link)
+        rows = region(page, "Sites").get_by_role("row")
+        expect(rows.filter(has_text="eu")).to_contain_text("all keys available")
+        expect(rows.filter(has_text="1 of 3")).to_contain_text("some keys unavailable")
+        expect(region(page, "Sites")).to_contain_text("eu has every write from us older than 13 s")
+        expect(region(page, "Ring ownership in us").get_by_role("link")).to_have_count(3)
+        assert_fits(page)
+        follow(page, "Nodes")
+        expect(page.get_by_role("row").filter(has_text="n6")).to_contain_text("· us")

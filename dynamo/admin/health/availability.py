@@ -2,6 +2,7 @@
 
 A read of a key that was written before the failure needs R of its replicas. A write needs any W
 nodes, because fallback nodes store hints. Keys are assumed to be spread evenly over the partitions.
+Each site's clients depend only on the nodes of that site.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dynamo.admin.buckets import bucket_info
-from dynamo.admin.changes import check_member
+from dynamo.admin.changes import check_member, check_site
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.health.findings import CheckInput
@@ -18,16 +19,18 @@ from dynamo.admin.survey import Survey, query_responding
 from dynamo.client.formatting import join_words
 from dynamo.client.options import level
 from dynamo.core.base import reports
+from dynamo.core.base.messages import SERVING
 from dynamo.core.quorum.levels import resolve_level
 
-ZONE = "zone="
+ZONE, SITE = "zone=", "site="
 
 
 @dataclass(frozen=True)
 class BucketAvailability:
     """The shares of a bucket's keys, from 0 to 1, that cannot be read at `r` or written at `w`.
 
-    `bucket` is None for the ring's default levels, which apply to buckets that set none.
+    `bucket` is None for the ring's default levels, which apply to buckets that set none. In a ring
+    with several sites, the shares apply to the clients of `site`.
     """
 
     bucket: str | bytes | None
@@ -35,18 +38,22 @@ class BucketAvailability:
     w: int
     unreadable: float
     unwritable: float
+    site: str = ""
 
 
 @dataclass(frozen=True)
 class AvailabilityReport:
     """The effect of losing the nodes `without`, in addition to those that are `down` already.
 
-    `buckets` has the ring's default levels first, and then each bucket that sets `r` or `w`.
+    `buckets` has the ring's default levels first, and then each bucket that sets `r` or `w`. With
+    several sites, this repeats for each site that serves clients. Sites that were given as
+    "site=NAME" are in `lost_sites` instead, provided that another one remains.
     """
 
     without: tuple[str, ...]
     down: tuple[str, ...]
     buckets: tuple[BucketAvailability, ...]
+    lost_sites: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -60,22 +67,33 @@ class AvailabilityReport:
 def predict_availability(
     connection: AdminConnection, inputs: CheckInput, without: Iterable[str]
 ) -> AvailabilityReport:
-    """`without` has node names and "zone=NAME" items. Raises Refused for an unknown one."""
-    survey = inputs.survey
+    """`without` has node names, "zone=NAME" and "site=NAME". Raises Refused for an unknown one."""
+    survey, without = inputs.survey, list(without)
     failed = {name for item in without for name in _selected_nodes(inputs, item)}
     reply = next(iter(query_responding(connection, survey, reports.BUCKETS).values()), None)
     if reply is None:
         raise Unhealthy("no node returned the bucket properties")
-    buckets = [_availability(survey, failed, None, None, None)]
-    for bucket in map(bucket_info, reply.get("buckets", ())):
-        r, w = bucket.properties.r, bucket.properties.w
-        if r or w:
-            buckets.append(_availability(survey, failed, bucket.name, r, w))
+    serving = {name: site for name, site in survey.by_site().items() if site.serves_clients}
+    remaining = {name: site for name, site in serving.items() if SITE + name not in without}
+    if not any(site.site_state == SERVING for site in remaining.values()):
+        remaining = serving
+    buckets = []
+    for name, site in remaining.items():
+        buckets.append(_availability(site, name, failed, None, None, None))
+        for bucket in map(bucket_info, reply.get("buckets", ())):
+            r, w = bucket.properties.r, bucket.properties.w
+            if r or w:
+                buckets.append(_availability(site, name, failed, bucket.name, r, w))
+    lost = tuple(name for name in serving if name not in remaining)
     names = tuple(name for name in survey.ring.nodes if name in failed)
-    return AvailabilityReport(names, tuple(survey.unavailable), tuple(buckets))
+    return AvailabilityReport(names, tuple(survey.unavailable), tuple(buckets), lost)
 
 
 def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:
+    if item.startswith(SITE):
+        sites = {site.name: site.nodes for site in inputs.survey.ring.sites}
+        check_site(sites, item.removeprefix(SITE))
+        return list(sites[item.removeprefix(SITE)])
     zones = {name: inputs.membership.zone(name) for name in inputs.survey.ring.nodes}
     if not item.startswith(ZONE):
         check_member(zones, item)
@@ -89,16 +107,19 @@ def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:
 
 def _availability(
     survey: Survey,
+    site: str,
     failed: set[str],
     bucket: str | bytes | None,
     r: int | str | None,
     w: int | str | None,
 ) -> BucketAvailability:
     ring = survey.ring
-    replicas = min(map(len, ring.owners))
-    reads = resolve_level(level("r", r or survey.r), 0, replicas)
-    writes = resolve_level(level("w", w or survey.w), 0, replicas)
+    sizes = [len(owners) for owners in ring.owners if owners]
+    read_level = level("r", r) if r else ring.r
+    reads = resolve_level(read_level, 0, max(sizes))
+    writes = [resolve_level(level("w", w) if w else ring.w, 0, size) for size in sizes]
     writers = {*ring.nodes} - {*failed, *survey.unavailable, *survey.disk_full}
     writers -= {*survey.directory_errors}
-    unreadable = len(survey.partitions_below(reads, failed)) / len(ring.owners)
-    return BucketAvailability(bucket, reads, writes, unreadable, float(len(writers) < writes))
+    unreadable = len(survey.partitions_without_quorum(read_level, failed)) / len(ring.owners)
+    unwritable = sum(len(writers) < needed for needed in writes) / len(ring.owners)
+    return BucketAvailability(bucket, reads, max(writes), unreadable, unwritable, site)

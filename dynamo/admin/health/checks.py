@@ -12,7 +12,7 @@ a problem causes or conceals data loss.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Iterator, Sized
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -23,8 +23,10 @@ from dynamo.admin.health.findings import (
     DEGRADED,
     RECOVERING,
     WAIT_COMMAND,
+    CheckFunction,
     CheckInput,
     Finding,
+    per_site,
 )
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import (
@@ -43,12 +45,14 @@ from dynamo.admin.health.node_checks import (
 from dynamo.admin.survey import (
     LOSS_FIX,
     StatusReplies,
+    Survey,
     describe_loss,
     describe_quarantine,
     permanent_loss,
 )
 from dynamo.client.formatting import duration_text, join_words, key_text, plural, size_text
 from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
+from dynamo.core.base.messages import EMPTY
 
 DISK_FREE_MIN = 0.1
 DESCRIPTORS_MIN = 4_096
@@ -61,30 +65,48 @@ TOMBSTONE_S = 3_600
 TRANSFER_S = 600
 HINTED_EFFECT = "these writes are readable from the other replicas"
 
-CheckFunction = Callable[[CheckInput], Iterator[Finding]]
-
 
 # --- replication ----------------------------------------------------------------------------------
 
 
 def replication(inputs: CheckInput) -> Iterator[Finding]:
-    ring = inputs.survey.ring
+    survey, sites = inputs.survey, inputs.survey.ring.sites
+    if sum(map(_replication_factor, survey.by_site().values())) == 1 and len(survey.ring.nodes) > 1:
+        count = next(f"{x.name}=3" for x in sites if x.n) if survey.ring.is_multi_site else 3
+        yield Finding(
+            "each key has only one replica (n = 1), so a disk failure loses data",
+            f"{suggest.command('cluster replicas', count)}, then plan and commit",
+        )
+    for site in sites:
+        if site.state == EMPTY and site.nodes and not inputs.membership.running:
+            yield Finding(
+                f"site {site.name} has no replicas, so its nodes store nothing",
+                f"{suggest.command('cluster replicas', f'{site.name}=3')}, or for each of its "
+                f"nodes: {suggest.command('cluster leave', site.nodes[0])}",
+                nodes=site.nodes,
+            )
+    scope = "site" if survey.ring.is_multi_site else "ring"
+    yield from per_site(lambda site: _placement(site, scope))(inputs)
+
+
+def _replication_factor(survey: Survey) -> int:
+    """Return a site's N, or 0 if it is unknown. The ring's `n` is capped at the node count."""
+    if survey.ring.sites:
+        return survey.ring.sites[0].n
+    return max((x.get("ring", {}).get("copies", 0) for x in survey.replies.values()), default=0)
+
+
+def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
+    ring, wanted = inputs.survey.ring, _replication_factor(inputs.survey)
     count = len(ring.nodes)
-    # The ring reply caps n at the node count; each status reports the configured value.
-    rings = [reply.get("ring", {}) for reply in inputs.survey.replies.values()]
-    wanted = max((each.get("copies", 0) for each in rings), default=0)
+    if ring.sites and not wanted:
+        return
     if count < max(wanted, ring.n):
         yield Finding(
-            f"the replication factor is N={wanted or ring.n}, but the ring has only "
+            f"the replication factor is N={wanted or ring.n}, but the {scope} has only "
             f"{plural(count, 'node')}",
             "add nodes: dynamo config init --join FILE, dynamo node start, "
             f"{suggest.command('cluster join')}",
-        )
-    elif wanted == 1 and count > 1:
-        yield Finding(
-            "each key has only one replica (n = 1), so a disk failure loses data",
-            f"n cannot be changed: run {suggest.command('export')}, and import into a new "
-            "ring with n = 3",
         )
     yield from zone_placement(inputs)
     zones: dict[str, list[str]] = {}

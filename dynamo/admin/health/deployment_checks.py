@@ -56,7 +56,7 @@ def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:
             f"{name} = {value} is configured on {join_words(names)}, but the ring uses "
             f"{name} = {stored}",
             f"set {name} = {stored} and restart these nodes. To change the replication factor, "
-            "export the data and import it into a new ring",
+            f"use {suggest.command('cluster replicas')}",
             "the configured value is ignored, and a node that loses its disk cannot rejoin with it",
             DEGRADED,
             nodes=tuple(names),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from dynamo.admin.membership import Membership
@@ -62,3 +63,17 @@ class CheckInput(NamedTuple):
             if family == name and samples:
                 return float(samples[0][1])
         return None
+
+
+CheckFunction = Callable[[CheckInput], Iterator[Finding]]
+
+
+def per_site(check: CheckFunction) -> CheckFunction:
+    """Run a check on each site as if it were the whole ring, and name the site in its findings."""
+
+    def run(inputs: CheckInput) -> Iterator[Finding]:
+        for site, survey in inputs.survey.by_site().items():
+            for finding in check(inputs._replace(survey=survey)):
+                yield finding._replace(what=f"site {site}: {finding.what}") if site else finding
+
+    return run

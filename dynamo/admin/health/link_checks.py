@@ -180,7 +180,7 @@ def _links(survey: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], 
         took_ms, longest_ms = _quickest(both), SLOW_ABSOLUTE_MS
         if detours_ms:
             longest_ms = max(SLOW_MS, OUTLIER_FACTOR * min(detours_ms))
-        else:
+        if not detours_ms or survey.ring.site_of(one) != survey.ring.site_of(other):
             took_ms -= min(each.least_ms for each in both)
         usual = median_low([_lost(near + far) for near, far in beside] or [0.0])
         if took_ms >= longest_ms:

@@ -16,6 +16,7 @@ from dynamo.admin.health.findings import (
     WAIT_COMMAND,
     CheckInput,
     Finding,
+    per_site,
 )
 from dynamo.admin.health.link_checks import is_one_way
 from dynamo.admin.membership import GONE
@@ -23,8 +24,11 @@ from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
     Survey,
+    describe_partition,
 )
-from dynamo.client.formatting import duration_text, join_words, plural, sides_text
+from dynamo.client.formatting import duration_text, join_words, plural
+from dynamo.core.base.config import DEFAULT_SITE
+from dynamo.core.base.messages import FILLING, RETIRING
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, UNRESOLVED
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
@@ -36,12 +40,48 @@ PROBE_CAUSES = {
     UNRESOLVED: "its host name does not resolve from here",
 }
 # Nodes reject each other's gossip unless these settings match.
-SHARED_SETTINGS = ("n", "r", "w", "partitions")
+SHARED_SETTINGS = ("n", "r", "w", "partitions", "first_site")
+SITE_CHANGES = {
+    FILLING: "is filling, and refuses clients",
+    RETIRING: "is retiring, and refuses clients that name it",
+}
 
 
 def availability(inputs: CheckInput) -> Iterator[Finding]:
-    """Whether reads and writes have the nodes that they need."""
+    """Whether reads and writes have the nodes that they need, in each site."""
+    for name, site in inputs.survey.by_site().items():
+        is_removed = all(inputs.membership.transition(node) in GONE for node in site.ring.nodes)
+        if name and site.serves_clients and not site.replies and not is_removed:
+            yield _silent_site(inputs.survey, name, site)
+    yield from per_site(site_availability)(inputs)
+
+
+def _silent_site(survey: Survey, name: str, site: Survey) -> Finding:
+    """Report a site in which no node responds. It may be down, or only unreachable."""
+    names = tuple(site.ring.nodes)
+    if any(map(survey.is_up_for_peers, names)):
+        return Finding(
+            f"site {name} does not respond to this command, although other sites reach it",
+            f"run the command on a machine in {name}",
+            "its health is unknown",
+            DEGRADED,
+            nodes=names,
+        )
+    return Finding(
+        f"site {name} is down or cut off: {describe_unavailable(site)}",
+        f"restore its nodes or the network. Only if {name} is destroyed: "
+        f"{suggest.command('cluster remove', site=name, force=True)}",
+        "if it is only cut off, it still serves its own clients. Other sites do not depend on it",
+        CRITICAL,
+        nodes=names,
+    )
+
+
+def site_availability(inputs: CheckInput) -> Iterator[Finding]:
+    """Like `availability`, for the input of one site."""
     survey = inputs.survey
+    if not survey.serves_clients or (survey.ring.sites and not survey.replies):
+        return
     away, live = survey.unavailable, len(survey.ring.nodes) - len(survey.unavailable)
     if len(sides := survey.sides()) > 1:
         # Without a majority side, most nodes consider every node down, but each side may write.
@@ -79,7 +119,7 @@ def availability(inputs: CheckInput) -> Iterator[Finding]:
             level=CRITICAL,
             nodes=tuple(drained),
         )
-    elif len(survey.sides()) < 2 and (unread := survey.partitions_below(survey.r)):
+    elif len(survey.sides()) < 2 and (unread := survey.partitions_without_quorum(survey.ring.r)):
         share = f"{100 * len(unread) / len(survey.ring.owners):.0f} %"
         yield Finding(
             f"{gone}{share} of the keys have fewer than R={survey.r} replicas left",
@@ -112,7 +152,9 @@ def absence_cause(survey: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
     if name in survey.locked_out:
         version = survey.version(name) or "an older version"
-        return f"it runs {version}, and this ring's key groups need 0.4.0 or later: upgrade it"
+        needed = max(x.get("release_needed", "0.4.0") for x in survey.replies.values())
+        feature = "key groups" if needed == "0.4.0" else "sites or changes of N"
+        return f"it runs {version}, and this ring's {feature} need {needed} or later: upgrade it"
     if refused := _refused_settings(survey, name):
         return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
     probe = survey.probes.get(name, "")
@@ -131,7 +173,8 @@ def _refused_settings(survey: Survey, name: str) -> tuple[str, str] | None:
     """
     for reply in survey.replies.values():
         if theirs := reply.get("refused_settings", {}).get(name):
-            ours: dict[str, Any] = dict(reply["settings"])
+            theirs = {"first_site": DEFAULT_SITE} | theirs
+            ours = {**reply["settings"], "first_site": reply.get("first_site", DEFAULT_SITE)}
             keys = [key for key in SHARED_SETTINGS if theirs[key] != ours[key]]
             if "n" in keys:  # the default r and w follow n
                 keys = [key for key in keys if key not in ("r", "w")]
@@ -183,18 +226,28 @@ def _quorum_fix(survey: Survey) -> str:
     return f"{first}dynamo node start -c FILE for {join_words(away)}, then {wait}"
 
 
+def _failing_sites(inputs: CheckInput) -> list[str]:
+    """Return the sites of a multi-site ring that may be unable to serve some keys."""
+    return [
+        name
+        for name, site in inputs.survey.by_site().items()
+        if name and (not site.replies or any(site_availability(inputs._replace(survey=site))))
+    ]
+
+
 def nodes(inputs: CheckInput) -> Iterator[Finding]:
     survey = inputs.survey
     sides, locked_out = survey.sides(), survey.locked_out
     if len(sides) > 1:
         yield Finding(
-            f"network partition: {sides_text(sides)}",
+            describe_partition(survey),
             f"fix the network between them, then {suggest.from_node(WAIT_COMMAND)}",
             "each side serves the requests it can, and writes to the same key on both sides "
             "become siblings",
             DEGRADED,
             nodes=tuple(chain(*sides)),
         )
+    failing = _failing_sites(inputs)
     for name in survey.ring.nodes:
         state, responds = survey.state(name), name in survey.replies and name not in locked_out
         if (state == "up" and responds) or (len(sides) > 1 and responds):
@@ -229,7 +282,9 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             if responds
             else describe_absence(survey, name),
             fix,
-            "all keys are readable and writable, and missed writes are stored as hints",
+            "missed writes are stored as hints"
+            if survey.ring.site_of(name) in failing
+            else "all keys are readable and writable, and missed writes are stored as hints",
             level,
             goes,
             survey.silent_s(name),
@@ -309,7 +364,11 @@ def changes(inputs: CheckInput) -> Iterator[Finding]:
         if running
         else suggest.from_node(WAIT_COMMAND)
     )
-    for text in inputs.membership.changes():
+    texts = inputs.membership.changes()
+    for site in inputs.survey.ring.sites:
+        if site.state in SITE_CHANGES:
+            texts.append(f"site {site.name} {SITE_CHANGES[site.state]}")
+    for text in texts:
         yield Finding(
             text,
             fix,
@@ -348,7 +407,9 @@ def settings(inputs: CheckInput) -> Iterator[Finding]:
     nodes_by_value: dict[str, dict[Any, list[str]]] = {}
     for node, reply in inputs.survey.replies.items():
         here = reply.get("settings")  # older versions do not report them
-        for name, value in ({**here, "durability": reply["durability"]} if here else {}).items():
+        more = {"durability": reply.get("durability")}
+        more["first_site"] = reply.get("first_site", DEFAULT_SITE)
+        for name, value in ({**here, **more} if here else {}).items():
             nodes_by_value.setdefault(name, {}).setdefault(value, []).append(node)
     for name, groups in nodes_by_value.items():
         if len(groups) < 2:

@@ -37,9 +37,8 @@ class Verdict(NamedTuple):
 
 def verdict(inputs: CheckInput) -> Verdict:
     """Determine the ring's health and its effect on reads and writes."""
-    ranked = [
-        each for check in findings(inputs).values() for each in check if each.level != HEALTHY
-    ]
+    by_check = findings(inputs)
+    ranked = [each for check in by_check.values() for each in check if each.level != HEALTHY]
     ranked.sort(key=lambda each: -LEVELS.index(each.level))
     if not ranked:
         count = len(inputs.survey.ring.nodes)
@@ -52,16 +51,22 @@ def verdict(inputs: CheckInput) -> Verdict:
         text = "all keys are readable and writable while the ring changes."
     elif worst.level == RECOVERING:
         text = "all keys are readable and writable while the ring recovers."
-    elif worst.level == DEGRADED and len(survey.unavailable) > 1 and len(survey.sides()) < 2:
+    elif (
+        worst.level == DEGRADED
+        and len(survey.unavailable) > 1
+        and len(survey.sides()) < 2
+        and not by_check["keys"]
+    ):
         text = (
             f"{describe_unavailable(survey)}; all keys are readable and writable, and missed "
             "writes are stored as hints."
         )
-    summarized = (
-        [describe_absence(survey, name) for name in survey.unavailable]
-        if describe_unavailable(survey) in text
-        else []
-    )
+    summarized = [
+        describe_absence(survey, name)
+        for part in (survey, *survey.by_site().values())
+        if describe_unavailable(part) in text
+        for name in part.unavailable
+    ]
     whys = {name: absence_cause(survey, name) for name in survey.unavailable}
     problems = [f"{name}: {why}" for name, why in whys.items() if why and why not in text]
     problems += [

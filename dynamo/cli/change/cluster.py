@@ -425,7 +425,7 @@ def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> 
 def clear(shell: Shell, node: str, dry_run: bool) -> None:
     """Discard the staged changes. To stop a committed change, use `dynamo tasks --abort`."""
     contact = choose_contact(shell.connection)
-    cleared = staged_for(contact, node)
+    cleared = staged_for(shell.connection, contact, node)
     if not cleared:
         whose = f" for {node}" if node else ""
         shell.print_result(

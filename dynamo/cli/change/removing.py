@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.client.formatting import duration_text, plural
+from dynamo.client.formatting import duration_text, join_words, plural
 
 
 def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
@@ -28,6 +29,10 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
         )
     )
     shell.print(show.text(f"  {_remaining_replicas(survey, node)}"))
+    if survey.ring.is_multi_site and (site := survey.ring.site_of(node)):
+        shell.print(
+            show.text(f"  In site {site}: {_remaining_replicas(survey.by_site()[site], node)}")
+        )
     if waiting := survey.hints_for().get(node):
         shell.print(
             f"  {plural(waiting, 'hint')} pending for it will go to the new replicas instead."
@@ -43,7 +48,16 @@ def preview_site(shell: Shell, site: str) -> None:
     """Print which writes removing a site would lose; silent with --json."""
     if shell.json:
         return
-    shell.print(f"Writes that {site} has not sent to another site are lost.")
+    survey = collect_survey(shell.connection)
+    nodes = [name for name in survey.ring.nodes if survey.ring.site_of(name) == site]
+    shell.print(show.text((site, "bold"), f"  {join_words(nodes)}"))
+    shell.print("  Writes that have not reached another site are abandoned.")
+    for lag in measure_lag(shell.connection, survey):
+        if lag.source == site:
+            shell.print(show.text(f"  {lag.message}."))
+    if responding := [name for name in nodes if name in survey.replies]:
+        warning = f"  The site is cut off but running: {join_words(responding)} responded."
+        shell.print(show.text((warning, "bold red")))
     shell.print()
 
 

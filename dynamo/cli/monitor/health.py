@@ -13,10 +13,11 @@ from dynamo.admin.health.findings import HEALTHY
 from dynamo.admin.health.report import await_health
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.status import status_json
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.monitor.status import LEVEL_STYLES, print_verdict
+from dynamo.cli.monitor.status import LEVEL_STYLES, print_lag, print_verdict
 from dynamo.client.formatting import escaped, join_words, key_json, key_text
 
 WATCH_S = 1.0
@@ -29,6 +30,7 @@ PRINT_EVERY_S = 5.0
     dynamo health --wait 30s           wait up to 30 s for a healthy ring
     dynamo health --watch              print a line on every change
     dynamo health --without zone=a     which keys would fail without that zone
+    dynamo health --without site=us    whether the other sites would be unaffected
     """
 )
 @click.option("--wait", type=DURATION, metavar="TIME", help="Wait up to TIME for a healthy ring.")
@@ -36,8 +38,8 @@ PRINT_EVERY_S = 5.0
 @click.option(
     "--without",
     multiple=True,
-    metavar="NODE|zone=Z",
-    help="Predict the effect of losing a node or zone. Repeatable.",
+    metavar="NODE|zone=Z|site=S",
+    help="Predict the effect of losing a node, zone or site. Repeatable.",
 )
 def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ...]) -> int:
     """Check that all nodes are up, connected, synced since startup, and have no pending hints.
@@ -46,7 +48,8 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
     if the ring is healthy, 5 if it is not, and 3 if no node is reachable.
 
     With --without, it shows the share of keys that could not be read or written if those nodes
-    failed now, in addition to any that are down, and exits with 5 only if there are such keys.
+    failed now, in addition to any that are down, and exits with 5 only if there are such keys. Each
+    site is judged separately. One that is given as site=S is left out if another site remains.
     """
     if watch and without:
         raise click.UsageError("--watch cannot be used with --without")
@@ -57,27 +60,35 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
     inputs, result = await_health(shell.connection, wait or 0.0, _reason_printer(shell))
     is_healthy = result.level == HEALTHY
     report = predict_availability(shell.connection, inputs, without) if without else None
+    lag = measure_lag(shell.connection, inputs.survey) if shell.json or report is not None else []
     if shell.json:
-        status = {"healthy": is_healthy} | status_json(inputs.survey, inputs.membership, result)
+        status = status_json(inputs.survey, inputs.membership, result, lag)
+        status = {"healthy": is_healthy} | status
         shell.emit(status if report is None else status | {"availability": _as_json(report)})
     elif report is None:
         print_verdict(shell, result, result.fix)
     else:
         _print_availability(shell, report)
+        if at_risk := [pair for pair in lag if pair.source in report.lost_sites]:
+            print_lag(shell, at_risk)
     return exits.OK if (is_healthy if report is None else report.ok) else exits.UNHEALTHY
 
 
 def _as_json(report: AvailabilityReport) -> dict[str, object]:
     buckets = [asdict(x) | {"bucket": x.bucket and key_json(x.bucket)} for x in report.buckets]
-    return {"ok": report.ok, "without": report.without, "down": report.down, "buckets": buckets}
+    return {"ok": report.ok} | asdict(report) | {"buckets": buckets}
 
 
 def _print_availability(shell: Shell, report: AvailabilityReport) -> None:
     down = f" (already down: {join_words(report.down)})" if report.down else ""
     effect = "all keys stay readable and writable" if report.ok else "some keys are unavailable"
+    affected = [x.site for x in report.buckets if report.ok or x.unreadable or x.unwritable]
+    if has_sites := any(affected):
+        effect += f" in {join_words(dict.fromkeys(affected))}"
     shell.print(f"Without {join_words(report.without)}{down}, {effect}.")
     rows = [
         (
+            *([each.site] if has_sites else []),
             "(ring default)" if each.bucket is None else key_text(each.bucket),
             each.r,
             each.w,
@@ -85,7 +96,11 @@ def _print_availability(shell: Shell, report: AvailabilityReport) -> None:
         )
         for each in report.buckets
     ]
-    shell.print(show.table(["BUCKET", ">R", ">W", ">READS FAIL", ">WRITES FAIL"], rows))
+    columns = ["BUCKET", ">R", ">W", ">READS FAIL", ">WRITES FAIL"]
+    shell.print(show.table(["SITE", *columns] if has_sites else columns, rows))
+    if report.lost_sites:
+        lost = join_words(report.lost_sites)
+        shell.print(f"Clients of {lost} would fail until they are configured with another site.")
 
 
 def _reason_printer(shell: Shell) -> ProgressCallback:

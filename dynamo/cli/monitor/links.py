@@ -64,13 +64,16 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     if shell.json:
         shell.emit(_as_json(survey, findings))
         return
-    names = [name for name in survey.ring.nodes if name in nodes or not nodes]
+    names = [name for name in survey.names_by_site() if name in nodes or not nodes]
     if len(names) == 1 < len(survey.ring.nodes):
         _print_one(shell, survey, names[0])
     elif len(names) > NODES_MAX and not nodes:
         _print_outliers(shell, survey, names)
     else:
         _print_matrix(shell, survey, names)
+    if survey.ring.is_multi_site:
+        sites = "; ".join(f"{x}: {' '.join(y.ring.nodes)}" for x, y in survey.by_site().items())
+        shell.print(show.text(f"The distance between sites is not a fault ({sites})."))
     if findings:
         shell.print()
         shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in findings))
@@ -183,7 +186,7 @@ def _print_outliers(shell: Shell, survey: Survey, names: list[str]) -> None:
     for one in odd:
         for other in odd:
             link = link_summary(survey, one, other)
-            if link.state not in ("self", "up") or link.ms >= max(
+            if link.state not in ("self", "up") or link.excess_ms >= max(
                 SLOW_MS, OUTLIER_FACTOR * usual_ms
             ):
                 odd[one] += 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import click
 
 from dynamo.admin.membership import Membership, fetch_membership
 from dynamo.admin.placement import encode_key, key_placement
+from dynamo.admin.status import site_statuses
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
@@ -57,13 +59,16 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
 
-        svg.write_text(drawn(ringpicture.build_diagram(survey, membership)), "utf-8")
+        svg.write_text(drawn(*ringpicture.build_diagrams(survey, membership)), "utf-8")
     if shell.json:
         shell.emit(_as_json(survey, membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
         shell.print(f"Wrote {escaped(str(svg))}")
     else:
-        ringpicture.draw(shell, ringpicture.build_diagram(survey, membership))
+        for index, diagram in enumerate(ringpicture.build_diagrams(survey, membership)):
+            if index:
+                shell.print()
+            ringpicture.draw(shell, diagram)
 
 
 # --- a key ----------------------------------------------------------------------------------------
@@ -79,15 +84,19 @@ def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
 def _show_key(shell: Shell, survey: Survey, where: dict[str, Any]) -> None:
     states = survey.states()
     if shell.json:
-        shell.emit(where | {"states": states})
+        sites = {name: survey.ring.site_of(name) for name in states}
+        shell.emit(where | {"states": states, "sites": sites})
         return
     shell.print(
         f"hash {where['hash'][:4]}…{where['hash'][-2:]}   "
         f"partition {where['partition']} of {survey.ring.partitions:,}"
     )
-    shell.print(show.text("replicas   ", *_chain(where["owners"], states)))
-    if where["fallbacks"]:
-        shell.print(show.text("fallbacks  ", *_chain(where["fallbacks"], states)))
+    for name, site in survey.by_site().items():
+        if name:
+            shell.print(show.text("site ", (name, "bold"), f" ({site.site_state})"))
+        for label, field in ("replicas   ", "owners"), ("fallbacks  ", "fallbacks"):
+            if nodes := [node for node in where[field] if node in site.ring.nodes]:
+                shell.print(show.text(label, *_chain(nodes, states)))
 
 
 def _chain(names: Sequence[str], states: dict[str, str]) -> list[str | tuple[str, str]]:
@@ -109,10 +118,12 @@ def _as_json(survey: Survey, membership: Membership) -> dict[str, Any]:
         "version": ring.version,
         "partitions": ring.partitions,
         "n": ring.n,
+        "sites": [asdict(site) for site in site_statuses(survey, membership)],
         "nodes": [
             {
                 "name": name,
                 "address": str(address),
+                "site": ring.site_of(name),
                 "state": survey.state(name),
                 "wish": membership.transition(name),
                 "primary": shares[name][0],

@@ -54,22 +54,45 @@ class RingDiagram(NamedTuple):
     nodes: dict[str, NodeShare]
     per_cell: int
     moving: frozenset[int]  # cells with a moving partition
+    site: str = ""  # only in a ring with several sites
 
     @property
     def cells(self) -> list[int]:
         """The first partition of each cell."""
         return list(range(0, len(self.ring.owners), self.per_cell))
 
+    @property
+    def title(self) -> str:
+        """The ring's name, and any site with its state."""
+        if not self.site:
+            return self.ring.cluster
+        return f"{self.ring.cluster}, site {self.site} ({self.ring.sites[0].state})"
+
+    @property
+    def levels(self) -> list[str]:
+        return [f"N={self.ring.n}", *([f"R={self.r}", f"W={self.w}"] if self.ring.n else [])]
+
     def owner(self, partition: int, place: int = 0) -> NodeShare | None:
         owners = self.ring.owners[partition]
         return self.nodes.get(owners[place]) if place < len(owners) else None
 
 
-def build_diagram(survey: Survey, membership: Membership) -> RingDiagram:
-    """Build the diagram's data."""
+def build_diagrams(survey: Survey, membership: Membership) -> list[RingDiagram]:
+    """Build a diagram of each site. No two nodes have the same symbol."""
+    diagrams, start = [], 0
+    for name, site in survey.by_site().items():
+        diagrams.append(build_diagram(site, membership, name, start))
+        start += len(site.ring.nodes)
+    return diagrams
+
+
+def build_diagram(
+    survey: Survey, membership: Membership, site: str = "", start: int = 0
+) -> RingDiagram:
+    """Build the diagram's data. `start` is the index of the first node's symbol and colour."""
     ring, shares, fair = survey.ring, survey.shares(), fair_shares(survey.ring, membership)
     nodes = {}
-    for at, name in enumerate(ring.nodes):
+    for at, name in enumerate(ring.nodes, start):
         primary, replica = shares[name]
         should = fair.get(name)
         nodes[name] = NodeShare(
@@ -84,8 +107,9 @@ def build_diagram(survey: Survey, membership: Membership) -> RingDiagram:
             float(replica / should) if should else None,
         )
     per_cell = max(1, -(-len(ring.owners) // CELLS_MAX))
-    moving = frozenset(partition // per_cell for partition in membership.moving)
-    return RingDiagram(ring, survey.r, survey.w, nodes, per_cell, moving)
+    partition_ids = membership.moving_among(nodes.keys()) if site else membership.moving
+    moving = frozenset(partition // per_cell for partition in partition_ids)
+    return RingDiagram(ring, survey.r, survey.w, nodes, per_cell, moving, site)
 
 
 def colour(at: int) -> str:
@@ -102,10 +126,12 @@ def fair_shares(ring: Topology, membership: Membership) -> dict[str, Fraction]:
     """Return each node's ideal share of all keys, given weights, zones and N."""
     from dynamo.core.cluster.planner import Quota
 
+    if ring.sites and not ring.sites[0].n:
+        return {}
     inside = {
         name: (str(member["zone"]), int(member["weight"]))
         for name, member in membership.members.items()
-        if member["status"] == "in"
+        if member["status"] == "in" and (name in ring.nodes or not ring.sites)
     }
     if not inside:
         inside = dict.fromkeys(ring.nodes, ("", 1))
@@ -129,8 +155,8 @@ def _head(diagram: RingDiagram) -> list[str | tuple[str, str]]:
     ring = diagram.ring
     return [
         "Cluster ",
-        (ring.cluster, "bold"),
-        f"   {plural(len(diagram.nodes), 'node')}   N={ring.n} R={diagram.r} W={diagram.w}   "
+        (diagram.title, "bold"),
+        f"   {plural(len(diagram.nodes), 'node')}   {' '.join(diagram.levels)}   "
         f"ring v{ring.version}   {ring.partitions:,} partitions",
     ]
 

@@ -37,21 +37,22 @@ _STYLE = """\
 _NODE, _ZONE, _STATE, _FIGURES = 34, 156, 244, (384, 468, 590)
 
 
-def svg(diagram: RingDiagram) -> str:
-    """Return the SVG document."""
-    height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(diagram.nodes) + 4))
+def svg(*diagrams: RingDiagram) -> str:
+    """Return the SVG document, with one diagram below the other."""
+    height, panels = 0, []
+    for diagram in diagrams:
+        panel = [*_rings(diagram), *_marks(diagram), *_scale(diagram), *_middle(diagram)]
+        panel += _legend(diagram)
+        panels += [f'<g transform="translate(0 {height})">', *panel, "</g>"] if height else panel
+        height += max(HEIGHT_MIN, LEGEND_Y + LINE * (len(diagram.nodes) + 4))
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img">',
-        f"<title>Ring of the cluster {escape(diagram.ring.cluster)}</title>",
+        f"<title>Ring of the cluster {escape(diagrams[0].ring.cluster)}</title>",
         _STYLE,
-        *_hatches(diagram),
+        *(line for diagram in diagrams for line in _hatches(diagram)),
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="12"/>',
-        *_rings(diagram),
-        *_marks(diagram),
-        *_scale(diagram),
-        *_middle(diagram),
-        *_legend(diagram),
+        *panels,
         "</svg>",
     ]
     return "\n".join(lines) + "\n"
@@ -170,7 +171,7 @@ def _middle(diagram: RingDiagram) -> Iterator[str]:
     ring = diagram.ring
     lines = (
         (f"{ring.partitions:,} partitions", "ink big"),
-        (f"N={ring.n}  R={diagram.r}  W={diagram.w}", "soft"),
+        ("  ".join(diagram.levels), "soft"),
         (f"ring v{ring.version}", "soft"),
     )
     for at, (text, style) in enumerate(lines):
@@ -181,7 +182,7 @@ def _middle(diagram: RingDiagram) -> Iterator[str]:
 
 
 def _legend(diagram: RingDiagram) -> Iterator[str]:
-    yield _text(LEGEND_X, 72, diagram.ring.cluster, "ink title")
+    yield _text(LEGEND_X, 72, diagram.title, "ink title")
     up = sum(node.state == "up" for node in diagram.nodes.values())
     yield _text(LEGEND_X, 98, f"{plural(len(diagram.nodes), 'node')}, {up} up", "soft")
     zoned = any(node.zone for node in diagram.nodes.values())

@@ -13,7 +13,8 @@ from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, 
 from dynamo.admin.health.node_checks import settings
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
-from dynamo.admin.status import status_json
+from dynamo.admin.site_lag import SiteLag, measure_lag
+from dynamo.admin.status import site_statuses, status_json
 from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
@@ -33,6 +34,7 @@ from dynamo.client.formatting import (
     size_text,
 )
 from dynamo.core.base import reports
+from dynamo.core.base.messages import SERVING
 
 LEVEL_STYLES = {
     HEALTHY: "bold green",
@@ -40,6 +42,12 @@ LEVEL_STYLES = {
     RECOVERING: "bold yellow",
     DEGRADED: "bold yellow",
     CRITICAL: "bold red",
+}
+# By `SiteStatus.available`.
+SITE_CLIENTS = {
+    True: ("all keys available", "green"),
+    False: ("some keys unavailable", "bold red"),
+    None: ("unknown: no response", "bold red"),
 }
 
 
@@ -57,13 +65,20 @@ def status(shell: Shell) -> None:
     """
     inputs = collect_basic(shell.connection)
     survey, membership, health = inputs.survey, inputs.membership, verdict(inputs)
+    lag = measure_lag(shell.connection, survey)
     if shell.json:
-        shell.emit(status_json(survey, membership, health))
+        shell.emit(status_json(survey, membership, health, lag))
         return
     _print_duplicates(shell, survey)
     _print_head(shell, survey, membership)
+    if survey.ring.is_multi_site:
+        shell.print(_site_table(survey, membership))
+        shell.print()
     shell.print(_node_table(survey, membership))
     shell.print()
+    if lag:
+        print_lag(shell, lag)
+        shell.print()
     if len(survey.versions()) > 1:
         shell.print(show.text(("Versions differ", "bold"), f": {describe_versions(survey)}."))
         shell.print()
@@ -83,22 +98,41 @@ def status(shell: Shell) -> None:
     if wide_open:
         warning = f"  No authentication on {join_words(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), warning))
-    print_verdict(shell, health, health.fix or _next_step(membership))
+    print_verdict(shell, health, health.fix or _next_step(survey, membership))
 
 
 def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
     ring = survey.ring
     up = sum(state == "up" for state in survey.states().values())
     agree = _agreement(survey, membership)
+    layout = f"N={ring.n} R={survey.r} W={survey.w}"
+    if ring.is_multi_site:
+        layout = plural(len(ring.sites), "site")
     shell.print(
         show.text(
             ("Cluster ", ""),
             (ring.cluster, "bold"),
-            f"   {plural(len(ring.nodes), 'node')}, {up} up   N={ring.n} R={survey.r} "
-            f"W={survey.w}   ring v{ring.version}{agree}",
+            f"   {plural(len(ring.nodes), 'node')}, {up} up   {layout}   "
+            f"ring v{ring.version}{agree}",
         )
     )
     shell.print()
+
+
+def _site_table(survey: Survey, membership: Membership) -> Any:
+    rows, states = [], survey.states()
+    for site in site_statuses(survey, membership):
+        up = sum(states[name] == "up" for name in site.nodes)
+        serves = site.state == SERVING
+        clients = show.text(SITE_CLIENTS[site.available] if serves else ("refused", "dim"))
+        levels = (count or "–" for count in (site.r, site.w))
+        rows.append((site.name, site.state, f"{up} of {len(site.nodes)}", site.n, *levels, clients))
+    return show.table(("SITE", "STATE", ">NODES UP", ">N", ">R", ">W", "CLIENTS"), rows)
+
+
+def print_lag(shell: Shell, lag: list[SiteLag]) -> None:
+    """Print the bounds on the replication lag between sites."""
+    shell.print(show.notes((("lag", "yellow" if x.blockers else "bold"), x.message) for x in lag))
 
 
 def _print_duplicates(shell: Shell, survey: Survey) -> None:
@@ -141,7 +175,8 @@ def _agreement(survey: Survey, membership: Membership) -> str:
 
 
 def _node_table(survey: Survey, membership: Membership) -> Any:
-    rows = [_member_row(survey, membership, name, part) for name, part in survey.shares().items()]
+    shares = survey.shares()
+    rows = [_member_row(survey, membership, name, shares[name]) for name in survey.names_by_site()]
     rows += [
         _unjoined_row(membership.members[name])
         for name in membership.unjoined
@@ -151,6 +186,9 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
     if any(membership.zone(row[0]) for row in rows):
         columns.insert(2, "ZONE")
         rows = [(*row[:2], show.text(membership.zone(row[0]) or "–"), *row[2:]) for row in rows]
+    if survey.ring.is_multi_site:
+        columns.insert(0, "SITE")
+        rows = [(survey.ring.site_of(row[0]) or "–", *row) for row in rows]
     return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
 
 
@@ -220,12 +258,13 @@ def print_verdict(shell: Shell, health: Verdict, then: str = "") -> None:
         shell.notify(f"\nNext: {then}")
 
 
-def _next_step(membership: Membership) -> str:
+def _next_step(survey: Survey, membership: Membership) -> str:
     """Suggest the next command for a healthy ring."""
     if membership.staged:
         return suggest.command("cluster plan")
     running = [name for name in membership.unjoined if membership.members[name]["state"] == "up"]
-    return suggest.command("cluster join", running[0]) if running else ""
+    site = "SITE" if survey.ring.is_multi_site else None
+    return suggest.command("cluster join", running[0], site=site) if running else ""
 
 
 # --- hints --------------------------------------------------------------------------------------

@@ -26,7 +26,8 @@ export function matrix(state) {
       nodes.length > TABLE_NODES_MAX ? heatMap(state.matrix) : grid(state.matrix)),
     legend(["good", "Reachable"], ["warn", `Lossy or ≥ ${slow} ms`], ["bad", "Unreachable"],
       ["unknown", "No data"]),
-    h("p.note", "Measured by each node's own probes.", nodes.length < state.nodes.length &&
+    h("p.note", "Measured by each node's own probes.",
+      state.sites.length > 1 && " The distance between sites does not count as slow.", nodes.length < state.nodes.length &&
       ` Showing ${nodes.length} of ${state.nodes.length} nodes, preferring those with findings.`));
 }
 

@@ -46,6 +46,7 @@ export function render(page) {
       ["Uptime", duration(node.up_ms && node.up_ms / 1000)],
       ["Keys", number(node.keys)],
       ["Share of all keys", percent(node.replica)],
+      ...(state.sites.length > 1 ? [["Site", node.site]] : []),
       ["Zone", node.zone || "–"],
       ["Durability", node.durability ?? "–"],
       ["Version", node.version ?? "–"])),
@@ -80,7 +81,8 @@ function nodeTable(state) {
     status(state, node),
     number(node.keys),
     ...METRICS.map(([metric, , , format]) => format(node.metrics[metric])),
-    h("span.muted", node.address, node.zone && ` · ${node.zone}`),
+    h("span.muted", node.address, state.sites.length > 1 && ` · ${node.site}`,
+      node.zone && ` · ${node.zone}`),
   ])));
 }
 

@@ -3,23 +3,32 @@
 import { href } from "../api.js";
 import { h } from "../dom.js";
 import { duration, number, plural } from "../format.js";
-import { LEVELS, card, eventList, findingList, stats, swatch, table } from "../parts.js";
+import { LEVELS, badge, card, eventList, findingList, stats, swatch, table } from "../parts.js";
 import * as demo from "./demo.js";
 import { matrix } from "./matrix.js";
 import { ring } from "./ring.js";
 
 const FINDINGS_SHOWN = 4;
 const EVENTS_SHOWN = 6;
+const SITE_CLIENTS = new Map([
+  [true, ["good", "all keys available"]],
+  [false, ["bad", "some keys unavailable"]],
+  [null, ["bad", "no response"]],
+]);
 
 export const title = "Overview";
 export const load = (state) => state.demo && demo.load(state.demo);
 
 export function render({ state, data, lost }) {
-  const pictures = h("div.columns", ring(state), matrix(state));
+  const multiSite = state.sites.length > 1;
+  const rings = multiSite
+    ? state.sites.filter(({ r }) => r).map((site) => ring(state, site)) : ring(state);
+  const pictures = h("div.columns", rings, matrix(state));
   return [
     state.demo
       ? [demo.render(state.demo, data), pictures, health(state, lost), findings(state)]
-      : [health(state, lost), findings(state), pictures],
+      : [health(state, lost), h("div.optional", multiSite && sites(state)), findings(state),
+        pictures],
     h("div.optional", state.transfers.length > 0 && transfers(state)),
     card("Recent events", h("a", { href: href("events") }, "All events"),
       eventList(state.events.slice(0, EVENTS_SHOWN))),
@@ -38,6 +47,18 @@ function health({ verdict, message, nodes, metrics, hints, under_replicated: und
       ["Requests/s", number(metrics.requests)],
       ["Errors/s", number(metrics.errors), metrics.errors && "bad"],
       ["p99 latency", duration(metrics.p99)]));
+}
+
+function sites({ sites: all, nodes, lag }) {
+  const up = (name) => nodes.filter(({ site, state }) => site === name && state === "up").length;
+  const rows = all.map(({ name, state, nodes: members, n, r, w, available }) => [
+    name, state, `${up(name)} of ${members.length}`, `${n}`, `${r || "–"}`, `${w || "–"}`,
+    state === "serving" ? badge(...SITE_CLIENTS.get(available)) : badge("info", "refused"),
+  ]);
+  return card("Sites", "Lag is an upper bound at the time of the last update",
+    table("Sites", ["Site", "State", ">Nodes up", ">N", ">R", ">W", "Clients"], rows),
+    h("ul.findings", lag.map(({ seconds, blockers, message }) => h("li",
+      badge(seconds === null || blockers.length ? "warn" : "good", "lag"), h("p", message)))));
 }
 
 function findings({ findings: all, checks }) {

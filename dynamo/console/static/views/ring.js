@@ -28,8 +28,8 @@ function sector(from, to, inner, outer) {
 }
 
 /** The outlines of each node's replicas, and of the marks on moving partitions. */
-function outlines({ segments, ring: { n, partitions } }) {
-  const band = (OUTER - INNER) / n;
+function outlines(segments, n, partitions) {
+  const band = (OUTER - INNER) / Math.max(n, ...segments.map(({ owners }) => owners.length));
   const owned = new Map();
   let moves = "";
   let from = 0;
@@ -45,11 +45,16 @@ function outlines({ segments, ring: { n, partitions } }) {
   return { owned, moves };
 }
 
-export function ring(state) {
-  const { nodes, away, ring: { n, r, w, partitions }, under_replicated: under } = state;
-  const { owned, moves } = outlines(state);
-  const many = nodes.length > COLORS;
-  const paint = (name, i) => {
+/** The whole ring, or one of `state.sites`. */
+export function ring(state, site) {
+  const { away, ring: { partitions } } = state;
+  const { n, r, w } = site ?? state.ring;
+  const { segments, under_replicated: under } = site ?? state;
+  const nodes = state.nodes.filter((node) => !site || node.site === site.name);
+  const { owned, moves } = outlines(segments, n, partitions);
+  const many = state.nodes.length > COLORS;
+  const paint = (name) => {
+    const i = state.nodes.findIndex((node) => node.name === name);
     if (away.includes(name)) return "bad";
     return many ? (name === selected ? color(0) : `shade${i % 2}`) : color(i);
   };
@@ -61,20 +66,20 @@ export function ring(state) {
     : under ? [number(under), "under-replicated"] : [number(partitions), "partitions"];
   const label = `${partitions} partitions, ${under} with a missing replica`;
 
-  return card("Ring ownership", `N=${n}, R=${r}, W=${w}`,
+  return card(site ? `Ring ownership in ${site.name}` : "Ring ownership", `N=${n}, R=${r}, W=${w}`,
     h("div.ring",
       h("svg", { viewBox: "-100 -100 200 200", role: "img", "aria-label": label },
         h("pattern", HATCHING, h("rect", { width: 2.4, height: 4 })),
-        nodes.map(({ name }, i) => h("path", {
+        nodes.map(({ name }) => h("path", {
           d: owned.get(name),
-          class: paint(name, i),
+          class: paint(name),
           opacity: chosen && name !== selected && 0.15,
           ...hover(name),
         }, h("title", name))),
         h("path.moving", { d: moves }),
         h("text.value", { y: 3 }, value),
         h("text", { y: 17 }, caption)),
-      h("ul", { class: many && "many" }, nodes.map(({ name, replica, answers }, i) => h("li",
+      h("ul", { class: many && "many" }, nodes.map(({ name, replica, answers }) => h("li",
         h("a", {
           href: href("nodes", { node: name }),
           title: name,
@@ -83,7 +88,7 @@ export function ring(state) {
           onclick: () => select(null),
           ...hover(name),
         },
-        swatch(paint(name, i)), h("span.name", name),
+        swatch(paint(name)), h("span.name", name),
         h("span.muted", away.includes(name)
           ? (answers ? "partitioned" : "missing") : `${percent(replica)} of keys`)))))),
     legend(["bad", "Missing replica"], ["moving", "Moving partition"]),
