@@ -18,12 +18,14 @@ import shutil
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 from zlib import crc32
 
 from dynamo import sources
 from dynamo.core.base import reports
+from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
 from dynamo.server.config import Settings
@@ -120,8 +122,10 @@ class NodeMetrics:
                 "version": VERSION,
                 "ready": not why,
                 "why": why,
-                "metrics": list(self._families(status, not why)),
+                "metrics": [*self._families(status, not why), self._site_lag()],
             }
+        else:  # the cached bound could be too low
+            self._report["metrics"][-1] = self._site_lag()
         return self._report
 
     def _not_ready_reason(self, status: reports.Status) -> str:
@@ -205,6 +209,19 @@ class NodeMetrics:
             [{"state": "gone"}, status["gaps"]["gone"]["keys"]],
         ]
         yield _gauge("lost_keys", text, lost)
+
+    def _site_lag(self) -> Family:
+        """Return a sample for each pair of sites with replicas. JSON has no number for +Inf."""
+        sites = [site for site in self._node.cluster.site_list() if site.state != EMPTY]
+        bounds = self._node.site_lag.report()["sites"] if len(sites) > 1 else {}
+        samples = []
+        for source, target in permutations(sites, 2):
+            ms = bounds.get(source.name, {}).get(target.name)
+            value = "+Inf" if ms is None or target.state == FILLING else ms / 1000
+            if source.state != FILLING and target.n:
+                samples.append([{"source": source.name, "target": target.name}, value])
+        text = "Upper bound on the age of writes from the source site that the target site lacks"
+        return _gauge("site_lag_seconds", text, samples)
 
     def _ring(self, status: reports.Status) -> Iterable[Family]:
         states = list(status["peers"].values())
