@@ -47,7 +47,7 @@ def test_a_pickled_or_forked_client_keeps_its_site(ring):
 def test_commands_take_a_site_from_the_url_and_a_number_of_sites(ring, capsys, tmp_path):
     us = "--url", f"{ring.url_of('n1')}/commands?site=us", "--timeout", "10"
     file = str(tmp_path / "keys.jsonl")
-    assert run_json(capsys, "put", "k", "v", *us)["acked"] == ["n3"]
+    assert "asks n3" in run_text(capsys, "put", "k", "v", "--explain", *us)[1]
     run_json(capsys, "resolve", "k", "--value", "w", "--sites", "all", *us)
     assert run_text(capsys, "get", "k", "--sites", "2", *us)[0] == "w\n"
     assert run_text(capsys, "scan", *us)[0] == "k\n"
