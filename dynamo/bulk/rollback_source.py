@@ -107,18 +107,22 @@ class RollbackSource:
                 self.gaps.append("part of the backup is unreadable")
 
     def _check_replicas(self, readers: Mapping[str, SalvageReader], present: set[str]) -> None:
-        """Note partitions whose absent replicas could have formed a write quorum on their own."""
+        """Note partitions whose absent replicas could have formed a site's write quorum alone."""
         owners: dict[bytes, Ownership] = {}
+        sites: dict[str, str] = {}
         for store in readers.values():
             for key, row in store.rows(spaces.RING):
                 if key.startswith(b"r/"):
                     ownership = KINDS["r"].parse(msgspec.msgpack.decode(row))
                     owners[key] = max(ownership, owners.get(key, ownership))
+                elif key.startswith(b"w/"):
+                    sites[key[2:].decode()] = KINDS["w"].parse(msgspec.msgpack.decode(row)).site
         lacking: set[str] = set()
         for ownership in owners.values():
-            absent = set(ownership.readers) - present
-            if len(absent) > len(ownership.readers) // 2:
-                lacking |= absent
+            for site in {sites.get(name, "") for name in ownership.readers}:
+                replicas = {name for name in ownership.readers if sites.get(name, "") == site}
+                if len(replicas - present) > len(replicas) // 2:
+                    lacking |= replicas - present
         if lacking:
             self.gaps.append(
                 f"the backup lacks {join_words(sorted(lacking, key=natural_order))}, so keys may "

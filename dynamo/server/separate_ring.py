@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.base.spaces import META, RING
 from dynamo.core.cluster import ring_clone
 from dynamo.core.cluster.ring import Member
@@ -156,6 +157,7 @@ class RingLayout(NamedTuple):
     members: Sequence[Member]
     partitions: int
     n: int
+    first_site: str = DEFAULT_SITE
 
 
 def layout_of(settings: Settings) -> RingLayout:
@@ -167,7 +169,8 @@ def layout_of(settings: Settings) -> RingLayout:
             "restoring into a separate ring needs its initial members: list all of them in "
             f"[[members]] of each configuration file{ALTERNATIVE}"
         )
-    return RingLayout(settings.members, settings.config.partitions, settings.config.n)
+    config = settings.config
+    return RingLayout(settings.members, config.partitions, config.n, config.first_site)
 
 
 def weights(data: Path) -> dict[str, int]:

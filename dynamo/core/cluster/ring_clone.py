@@ -1,9 +1,9 @@
 """Turns a copy of a ring into an independent ring with the same data at new addresses.
 
 Everything that determines data placement is kept: ownership records, goals, tombstone collection
-marks, ballots and bucket properties. Members and addresses come from the new configuration files,
-as at bootstrap. Boot records, access keys and planned changes belong to the original ring and are
-dropped.
+marks, ballots, bucket properties, sites and their replication factors. Members and addresses come
+from the new configuration files, as at bootstrap. Boot records, access keys and planned changes
+belong to the original ring and are dropped.
 
 Ownership is recorded by node name, so the copy must have exactly the same node names.
 """
@@ -15,8 +15,17 @@ from typing import Any
 
 import msgspec
 
+from dynamo.core.base.config import DEFAULT_SITE, Config
+from dynamo.core.base.spaces import SITES_IN_USE
 from dynamo.core.cluster import fixed_settings, lineage
-from dynamo.core.cluster.items import IN, KINDS, LEAVING, DesiredStatus, NodeRecord
+from dynamo.core.cluster.items import (
+    IN,
+    KINDS,
+    LEAVING,
+    DesiredStatus,
+    NodeRecord,
+    ReplicationFactor,
+)
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
@@ -31,7 +40,12 @@ class CloneMismatch(ValueError):
 
 
 def detach(
-    rows: Mapping[bytes, bytes], me: str, members: Sequence[Member], partitions: int, n: int
+    rows: Mapping[bytes, bytes],
+    me: str,
+    members: Sequence[Member],
+    partitions: int,
+    n: int,
+    first_site: str = DEFAULT_SITE,
 ) -> dict[bytes, bytes | None]:
     """Return the updates to the RING space of node `me`, with None for a deletion.
 
@@ -42,12 +56,23 @@ def detach(
     changes: dict[bytes, bytes | None] = {
         key: None for key in rows if key[1:2] == b"/" and chr(key[0]) in DROPPED
     }
-    changes |= {key: None for key in (lineage.KEY, fixed_settings.KEY) if key in rows}
+    dropped = lineage.KEY, fixed_settings.KEY, fixed_settings.FIRST_SITE_KEY
+    changes |= {key: None for key in dropped if key in rows}
+    sites: dict[str, str] = {}
+    if SITES_IN_USE in rows:
+        # Store what the source ring's n and first_site implied, because the files may have others.
+        source = fixed_settings.with_stored_n(Config(n=n, first_site=first_site), rows)
+        implied = {first_site: ReplicationFactor(1, 0, 0, 0)}
+        implied[source.first_site] = ReplicationFactor(1, source.n, 0, 1)
+        for site, factor in (implied | _items(rows, "f")).items():
+            changes[f"f/{site}".encode()] = _encode(factor)
+        sites = {name: x.site or source.first_site for name, x in _items(rows, "w").items()}
     for name, host, client_port, peer_port, zone, weight in members:
         if name != me:  # each node writes its own record
             record = NodeRecord(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
-        changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0).fields)
+        site = "" if sites.get(name, first_site) == first_site else sites[name]
+        changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0, site).fields)
     return changes
 
 
@@ -66,7 +91,7 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
     owners = [(*item.current, *item.next) for item in ownerships.values()]
     owners += [item.owners for item in goals.values()]
     copies = max(len(item.current) for item in ownerships.values())
-    if copies > n:
+    if copies > n and SITES_IN_USE not in rows:
         raise CloneMismatch(
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"
         )

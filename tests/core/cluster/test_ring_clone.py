@@ -22,6 +22,7 @@ from dynamo.core.cluster.items import (
     Goal,
     NodeRecord,
     Properties,
+    ReplicationFactor,
     Staged,
     Task,
 )
@@ -108,3 +109,22 @@ def test_clone_with_a_different_member_list_is_rejected(store: MemoryStore) -> N
             ring_clone.CloneMismatch, match="has the nodes n1, n2, n3, but this one"
         ):
             ring_clone.detach(rows, "n1", members, PARTITIONS, 3)
+
+
+@pytest.mark.parametrize("first_site", ["default", "us", "staging"])
+def test_clone_keeps_the_sites_whatever_its_own_settings_are(
+    store: MemoryStore, first_site: str
+) -> None:
+    source = cluster(store, OLD, "a")
+    source.change("w/n3", DesiredStatus(3, IN, 1, 0, "us"))
+    source.change("f/us", ReplicationFactor(1, 1, 1, 1))
+    config = Config(n=2, partitions=PARTITIONS, first_site=first_site)
+    rows = dict(store.scan(RING))
+    for key, value in ring_clone.detach(rows, "n1", NEW, PARTITIONS, 2, first_site).items():
+        if value is None:
+            store.delete(RING, key)
+        else:
+            store.put(RING, key, value)
+    clone = cluster_state(config, NEW[0], NEW, store, {})
+    sites = [(site.name, site.n, site.nodes) for site in clone.site_list()]
+    assert sites == [("default", 3, ("n1", "n2")), ("us", 1, ("n3",))]
