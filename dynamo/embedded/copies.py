@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
+from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.ring import Member
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.storage.file_identity import identity_of, is_same
@@ -52,7 +53,13 @@ def delete_runtime_files(path: Path) -> None:
             file.unlink()
 
 
-def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, n: int) -> None:
+def make_independent(
+    path: Path,
+    entries: Sequence[NodeEntry],
+    partitions: int,
+    n: int,
+    first_site: str = DEFAULT_SITE,
+) -> None:
     """Convert the nodes of a copy into an independent ring on the ports in `entries`.
 
     Safe to repeat after an interruption: the new secret is deterministic and is written last.
@@ -78,7 +85,7 @@ def make_independent(path: Path, entries: Sequence[NodeEntry], partitions: int, 
         relabel = partial(re.sub, r"/[0-9a-f]+,", f"/{secret.id},")
         for name, data in held.items():
             separate_ring.convert(
-                data, name, separate_ring.RingLayout(members, partitions, n), relabel
+                data, name, separate_ring.RingLayout(members, partitions, n, first_site), relabel
             )
         secret.write(path / SECRET, replace=True)
     except StoreDamaged as error:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import Config, check_site_name
+from dynamo.core.cluster.site_layout import SITES_MAX
 from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES
@@ -36,7 +37,6 @@ IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
 IN_NODE = ("interval_ms", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
-SITES_MAX = 16
 HOST = "127.0.0.1"
 
 

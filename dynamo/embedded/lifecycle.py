@@ -210,12 +210,15 @@ class RingLifecycle:
         if copied:
             ports = iter(free_ports(2 * len(entries)))  # the original may still use its ports
             entries = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in entries]
-            n = self._options.get("n", layout.CORE_DEFAULTS["n"])
-            copies.make_independent(self.path, entries, self._options["partitions"], n)
+            fixed = map(self._setting, ("partitions", "n", "first_site"))
+            copies.make_independent(self.path, entries, *fixed)
         copies.record_location(self.path)
         self._entries = {entry.name: entry for entry in entries}
         self._members = list(self._entries)
         self._launch_members()
+
+    def _setting(self, name: str) -> Any:
+        return self._options.get(name, layout.CORE_DEFAULTS[name])
 
     def _join(self) -> None:
         self._reload_layout()
@@ -301,10 +304,14 @@ class RingLifecycle:
         for entry in list(self._entries.values()):
             client_port, peer_port, *ports = ports
             self._add_process(entry._replace(client_port=client_port, peer_port=peer_port))
-        for process in self._processes.values():
-            process.launch(self._config_of(process.name))
-        for process in self._processes.values():
-            process.await_serving()
+        # Only an initial member creates the secret file, which the other nodes need.
+        has_secret = (self.path / copies.SECRET).exists()
+        first = [name for name, entry in self._entries.items() if has_secret or entry.founder]
+        for names in (first, [name for name in self._entries if name not in first]):
+            for name in names:
+                self._processes[name].launch(self._config_of(name))
+            for name in names:
+                self._processes[name].await_serving()
 
     def _launch_one(self, entry: NodeEntry) -> None:
         for attempt in range(1, START_TRIES + 1):

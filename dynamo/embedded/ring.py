@@ -14,6 +14,7 @@ They still tolerate a busy two-core machine that stalls a process for a few hund
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,7 +25,8 @@ from dynamo.admin.progress import wait_until
 from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
-from dynamo.core.base.config import DEFAULT_SITE, check_site_name
+from dynamo.core.admin import lag_reports
+from dynamo.core.base.config import check_site_name
 from dynamo.embedded import layout
 from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.lifecycle import RingLifecycle
@@ -85,7 +87,7 @@ class Ring(RingLifecycle):
 
     def _add_sites(self) -> None:
         """Add the sites in which no node has joined yet, even after an interrupted creation."""
-        unjoined, n = self._unjoined(), self._options.get("n", layout.CORE_DEFAULTS["n"])
+        unjoined, n = self._unjoined(), self._setting("n")
         changes: list[dict[str, Any]] = []
         for site, names in self.sites.items():
             if unjoined.issuperset(names):
@@ -321,7 +323,7 @@ class Ring(RingLifecycle):
     def sites(self) -> dict[str, list[str]]:
         """The names of the nodes of each site. A node that has no site yet is omitted."""
         joined = {x["node"]: x["site"] for x in self._member_reports() if x.get("site")}
-        first = self._options.get("first_site", DEFAULT_SITE)
+        first = self._setting("first_site")
         sites: dict[str, list[str]] = {}
         for name in self.nodes:
             entry = self._entries[name]
@@ -393,9 +395,15 @@ class Ring(RingLifecycle):
     def status(self) -> dict[str, Any]:
         """Return {"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring": {...}}.
 
-        A node's state is the one that most responding nodes report: up, suspect or down.
+        A node's state is the one that most responding nodes report: up, suspect or down. There are
+        also "sites" and "lag". `["lag"]["eu"]["us"]` is a number of seconds: us has every write
+        from eu that is older. A pair of sites is omitted while its lag is unknown.
         """
-        statuses = self._query_status(self._reachable(), 1.0)
+        sites, began = self.sites, time.monotonic()
+        statuses: dict[str, Any] = self._query_status(self._reachable(), 1.0)
+        lag: dict[str, dict[str, float]] = {site: {} for site in sites}
+        for (source, target), age_ms in lag_reports.combined(statuses).items():
+            lag.setdefault(source, {})[target] = age_ms / 1000 + time.monotonic() - began
         first = next(iter(statuses.values()), None)
         return {
             "cluster": first["cluster"] if first else "local",
@@ -409,4 +417,6 @@ class Ring(RingLifecycle):
             ],
             "hints": sum(sum(status["hints"].values()) for status in statuses.values()),
             "ring": first["ring"] if first else {},
+            "sites": sites,
+            "lag": lag,
         }
