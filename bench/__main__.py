@@ -17,6 +17,7 @@ from bench.micro import client_overhead, components
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
 from bench.scale import suite as scale
+from bench.sites import suite as sites
 from dynamo import DynamoError
 from dynamo.bench.engine.pool import Progress, WorkerFailed
 from dynamo.bench.results import hdr, oplog, page
@@ -32,7 +33,7 @@ OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
-    "hot": hot_keys,
+    "hot": hot_keys, "sites": sites,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

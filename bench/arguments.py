@@ -17,6 +17,7 @@ from bench.load.measure import Setup
 from bench.micro import client_overhead, components
 from bench.peers import suite as peers
 from bench.scale import suite as scale
+from bench.sites import suite as sites
 
 T = TypeVar("T")
 EXITS = "exit codes: 0 success, 1 wrong data, missed goal or regression, 2 usage, 5 invalid result"
@@ -185,6 +186,14 @@ def _fault_commands(command: Callable[..., Command]) -> None:
     add("--steady", SECONDS, "seconds of load before the node is killed")
     add("--limit", number(1.0, 600), "seconds to wait for convergence")
     add("--quiet", bool, "run no background load, and compare the traffic with its budget")
+
+    about = "measure the traffic of adding a site, and each site's latency with the link up and cut"
+    common = f"--durability --partitions --keys --size --seconds --timeout {OUTPUT}"
+    add = command("sites", about, sites.Config, common)
+    add("--nodes", number(1, 6), "nodes in each site")
+    add("--rtt", number(0.001, 1), "round trip time between the sites, in seconds")
+    add("--rate", number(1.0, 10_000), "the most calls per second in each site, one at a time")
+    add("--only", str, f"use only this data set: {', '.join(sites.DATA_SETS)}")
 
 
 def parse(argv: list[str] | None) -> Namespace:

@@ -1,0 +1,1 @@
+"""Two sites with a delaying link between them."""
