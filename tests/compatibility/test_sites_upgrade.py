@@ -1,0 +1,119 @@
+"""Sites and changes of the replication factor, with the clients and nodes of release 0.4.0."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.admin.ring_change import ChangeFailed
+from dynamo.embedded import lifecycle, processes
+from dynamo.embedded.pidfile import until
+from dynamo.embedded.ring import Ring
+from tests.support.releases import RELEASES, code_of, environment
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+
+# Writes with one client and reads with another. After each line of stdin, it completes one more
+# round over its keys and prints the number of rounds. Any error or stale read ends it.
+CLIENT = """
+import select, sys, time, dynamo
+keys = [f"key{number}" for number in range(16)]
+url = sys.argv[1]
+with dynamo.connect(url, timeout=20) as kv, dynamo.connect(url, timeout=20) as other:
+    for turn in range(1, 100_000):
+        is_asked = select.select([sys.stdin], [], [], 0)[0]
+        for key in keys:
+            assert kv.modify(key, lambda count: count + 1, 0) == turn, key
+            assert other.get(key) == turn, key
+            time.sleep(0.005)
+        assert {entry.key: entry.value for entry in other.scan()} == dict.fromkeys(keys, turn)
+        if is_asked:
+            if not sys.stdin.readline():
+                break
+            print(turn, flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return code_of(RELEASES["0.4.0"], tmp_path_factory.mktemp("code"))
+
+
+@contextmanager
+def starting(code: Path) -> Iterator[None]:
+    """Nodes that start in this block run `code`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(processes, "_environment", lambda: environment(code))
+        yield
+
+
+def complete_round(client: subprocess.Popen[str]) -> int:
+    assert client.stdin is not None
+    assert client.stdout is not None
+    print(file=client.stdin, flush=True)
+    line = client.stdout.readline()
+    assert line, "the client failed"
+    return int(line)
+
+
+def test_an_old_client_sees_no_error_and_no_stale_read(old: Path) -> None:
+    with dynamo.local(4, partitions=16) as ring:
+        command = [sys.executable, "-c", CLIENT, ring.url]
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen(command, env=environment(old), **pipes) as client:
+            for count in (4, 2, 3):
+                complete_round(client)
+                ring.set_replicas(count)
+            for _ in range(3):
+                ring.add_node(site="us")
+            for site, count in (("us", 3), ("default", 0)):
+                complete_round(client)
+                ring.set_replicas(count, site)
+            complete_round(client)
+            ring.leave(*ring.sites["default"])
+            rounds = complete_round(client)
+        assert client.returncode == 0
+        with ring.client(site="us", timeout=20) as kv:
+            assert kv.get("key0", r="all") >= rounds
+
+
+def use(feature: str, ring: Ring) -> None:
+    if feature == "replicas":
+        ring.set_replicas(3)
+    else:
+        ring.change([{"verb": "join", "node": "n4", "site": "us"}])
+
+
+@pytest.mark.parametrize("feature", ["replicas", "sites"])
+def test_a_feature_waits_for_old_nodes_and_then_locks_them_out(old: Path, feature: str) -> None:
+    with dynamo.local(3, n=2, partitions=8) as ring:
+        ring.add_node()
+        for name in ("n1", "n3"):  # the node that receives the change, and another one
+            ring.stop(name)
+            with starting(old):
+                ring.start(name)
+            with pytest.raises(ChangeFailed, match=r"0\.5\.0"):
+                use(feature, ring)
+            ring.stop(name)
+            ring.start(name)
+        assert ring.sites == {"default": ["n1", "n2", "n3"]}
+        use(feature, ring)
+
+        ring.stop("n3")
+        with starting(old), pytest.raises(processes.NodeFailed, match="format"):
+            ring.start("n3")
+        ring.start("n3")
+        with starting(old), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(lifecycle, "READY_S", 0)  # it never becomes ready
+            late = ring.add_node()
+        log = ring.path / "n1" / "node.log"
+        assert until(lambda: f"upgrade it node={late}" in log.read_text(), 60)
+        with pytest.raises(ChangeFailed, match="unknown node"):
+            ring.change([{"verb": "join", "node": late, "site": "default"}])
