@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from dynamo.client.protocol.outbox import Outbox
+from dynamo.core.admin.ring_listing import RingListing
 from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base.config import Config
+from dynamo.core.base.messages import ALL_SITES
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum import sites
 from dynamo.core.quorum.sites import Names, SiteMap, SiteQuorum
@@ -55,12 +56,12 @@ MOVED_ALONE = _with_sites(
     (2, 5),
     n=2,
     think_ms=200,
-    load_ms=2_500,
-    faults=(Fault(1_400, "site", "n1", 1_000),),
+    load_ms=3_000,
+    faults=(Fault(2_200, "site", "n1", 1_000),),
     steps=(
         Step(300, "replicas", (), 0, 4, site="us"),
-        Step(1_500, "leave", ("n3",), 3, site="us"),
-        Step(2_000, "destroy", (), site="us"),
+        Step(2_300, "leave", ("n3",), 3, site="us"),
+        Step(2_600, "destroy", (), site="us"),
     ),
 )
 # Two replicas acknowledge writes that no other node gets, and one of them is replaced or wiped.
@@ -80,7 +81,10 @@ WIPED_UNSEEN = _with_sites(
     ),
 )
 SITE_WIPED = _with_sites(
-    (3, 3), load_ms=2_500, site_delay_ms=45, think_ms=10, steps=(Step(900, "wipe", (), site="us"),)
+    (3, 3),
+    load_ms=2_000,
+    faults=(Fault(1_250, "site", "n4", 1_000),),
+    steps=(Step(900, "wipe", (), site="us"),),
 )
 UNSENT_PUTS = _with_sites(
     (3, 3),
@@ -171,7 +175,7 @@ def sites_not_awaited(patcher: Patcher) -> None:
 
 
 @bug("a client that changes site loses read-your-writes", "I25", trigger=SPANNING)
-def client_ignores_its_site(patcher: Patcher) -> None:
-    """A client with `site=` asks for the nodes of the oldest site."""
-    real = Outbox.__init__
-    patcher.set(Outbox, "__init__", lambda self, site="": real(self))
+def site_lists_all_nodes(patcher: Patcher) -> None:
+    """A client with `site=` is given the replicas of every site."""
+    real = RingListing._list
+    patcher.set(RingListing, "_list", lambda self, site: real(self, ALL_SITES)._replace(site=site))

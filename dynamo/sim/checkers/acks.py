@@ -46,7 +46,7 @@ class AckChecker:
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
-        self._puts[client, put.req] = (write, put, self._needed(put.key, put.w))
+        self._puts[client, put.req] = (write, put, self._needed(put, self._world.table))
         self._put_ids[write] = put.put_id
         if write.plain:
             self._plain.setdefault(put.key, {})[write] = put, self._world.now_ms
@@ -65,10 +65,10 @@ class AckChecker:
             self._world.oracle.accuse("I23", write.key, f"{write} counts as overwritten, but {why}")
         return others
 
-    def _needed(self, key: bytes, asked: int) -> dict[str, int]:
-        """Return how many disks must hold a put in each site, given its current replicas."""
-        world, needed = self._world, {}
-        replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
+    def _needed(self, put: m.Put, table: ring.OwnershipTable) -> dict[str, int]:
+        """Return how many disks must hold a put in each site, given the replicas in `table`."""
+        world, asked, needed = self._world, put.w, {}
+        replicas = table.owners(ring.partition_of(put.key, world.config.partitions))
         for site, owners in Counter(map(world.network.site_of, replicas)).items():
             if all(map(world.census.forced, world.network.in_site(site, replicas))):
                 continue
@@ -84,8 +84,12 @@ class AckChecker:
         write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
         # "all" is fewer if a replica has left since, and a site may have gained or lost its last.
-        now = self._needed(put.key, put.w)
-        needed = {at: min(w, before[at]) for at, w in now.items() if at in before}
+        views = [before, self._needed(put, world.table)]
+        if put.flags & m.SLOPPY:  # with fallback nodes, a coordinator may not learn of a new N
+            nodes = [world.hosts[name].node for name in message.acked if name in world.hosts]
+            views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
+        sites = dict.fromkeys(at for view in views for at in view)
+        needed = {at: w for at in sites if (w := min(view.get(at, 0) for view in views))}
         if site in needed and world.network.sites and not message.overwritten:
             self.acknowledged.append(Acknowledged(world.now_ms, site, write))
         if message.degraded:
@@ -93,10 +97,8 @@ class AckChecker:
         disks = {at: self._disks(write, put, stored, at, w) for at, w in needed.items()}
         if site in needed:
             world.oracle.on_disks(write, needed[site], disks[site])
-        met = [at for at in {**before, **now} if at not in needed or len(disks[at]) >= needed[at]]
-        if len(met) < (
-            len({**before, **now}) if put.sites == m.ALL else put.sites or site not in now
-        ):
+        met = [at for at in sites if at not in needed or len(disks[at]) >= needed[at]]
+        if len(met) < (len(sites) if put.sites == m.ALL else put.sites or site not in sites):
             text = f"{write} acknowledged with sites={put.sites}, only on {disks}"
             world.oracle.accuse("I12", write.key, text)
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from dynamo.core.cluster.items import LEAVING, LEFT
+from dynamo.core.base.messages import Site
+from dynamo.core.cluster.items import IN, LEAVING, LEFT
 from dynamo.core.values import dvv
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
@@ -90,6 +91,17 @@ def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str
         strays = [partition for partition in roots if name not in cluster.table.writers(partition)]
         if strays:
             return "I10", f"{name} holds rows of partitions {strays}, which it does not own"
+    return _wrong_replica_count(world, cluster.site_list())
+
+
+def _wrong_replica_count(world: WorldView, sites: list[Site]) -> tuple[str, str]:
+    """Report a partition whose replicas in a site differ in number from the site's N."""
+    members = [name for name in world.running if world.census.status(name) == IN]
+    for site in sites:
+        nodes = world.network.in_site(site.name, members) if world.network.sites else members
+        for partition, ownership in enumerate(world.table.ownerships):
+            if sum(name in nodes for name in ownership.current) != min(site.n, len(nodes)):
+                return "I10", f"partition {partition} is at {ownership.current}, despite {site}"
     return "", ""
 
 

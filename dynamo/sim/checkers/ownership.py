@@ -1,8 +1,8 @@
 """Checks membership and ownership invariants on every disk (I10, I11).
 
-- I10: a stored record never regresses, and its lists have at most N distinct nodes of each site,
-  and exactly N at rest. Switched versions form one chain, in which each starts from the owners that
-  the previous one ended with.
+- I10: a stored record never regresses, and its lists have at most N distinct nodes of each site.
+  Switched versions form one chain, in which each starts from the owners that the previous one ended
+  with.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -104,20 +104,7 @@ class OwnershipChecker(Checker):
             )
         chain[ver] = coming
 
-    def _check_counts(self) -> None:
-        """Check that each partition has the number of replicas that the nodes report."""
-        world = self.world
-        members = [name for name in world.running if world.census.status(name) == IN]
-        node = world.hosts[members[0]].node
-        for site in node.cluster.site_list() if node else ():
-            nodes = world.network.in_site(site.name if world.network.sites else "", members)
-            for partition, ownership in enumerate(world.table.ownerships):
-                if sum(name in nodes for name in ownership.current) != min(site.n, len(nodes)):
-                    text = f"partition {partition} is at {ownership.current}, despite {site}"
-                    self.oracle.accuse("I10", b"", text)
-
     def at_rest(self) -> None:
-        self._check_counts()
         census = self.world.census
         for partition, ownership in enumerate(census.table.ownerships):
             if ownership == UNKNOWN:

@@ -60,7 +60,9 @@ class LossLimits:
         """Whether a disk may lose rows, each of which the listed hosts have already lost."""
         world, copies = self._world, self.copies(self._world.network.site_of(name))
         unseen = max(len(self._beside(name, {**self._lost, **hosts})) for hosts in (*rows, {}))
-        if unseen + 1 < (self._w or resolve_level(0, world.config.w, copies)):
+        # After N was raised, writes that are still hints have only the earlier W disks.
+        w = resolve_level(0, world.config.w, min(copies, world.config.n))
+        if unseen + 1 < (self._w or w):
             return True
         return copies > 1 and self._caught_up(name) and not only_copy(world.hosts, name, only)
 
