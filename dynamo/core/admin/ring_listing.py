@@ -28,6 +28,10 @@ class _Listing(NamedTuple):
     is_stable: bool  # it cannot change unless the ring's version does
 
 
+def _filling(site: str) -> Rejected:
+    return Rejected(m.NOT_READY, f"the site {site} is still receiving its replicas")
+
+
 class RingListing:
     """Responds to RING requests."""
 
@@ -53,11 +57,11 @@ class RingListing:
             self._sites = self._cluster.site_list()
         try:
             site = self._requested_site(message.site)
+            if site not in self._listings:
+                self._listings[site] = self._list(site)
         except Rejected as refusal:
             self._relay.fail(client, message.req, refusal.code, refusal.text)
             return
-        if site not in self._listings:
-            self._listings[site] = self._list(site)
         self._relay.respond(client, self._response(message, self._listings[site]))
 
     def _why_unsupported(self) -> str:
@@ -79,7 +83,7 @@ class RingListing:
         elif why := self._why_unsupported():
             raise Rejected(m.INVALID, why)
         if states.get(wanted) == m.FILLING:
-            raise Rejected(m.NOT_READY, f"the site {wanted} is still receiving its replicas")
+            raise _filling(wanted)
         if states.get(wanted) != m.SERVING:
             problem = "is retired or has no replicas" if wanted in states else "does not exist"
             names = ", ".join(name for name, state in states.items() if state == m.SERVING)
@@ -89,14 +93,21 @@ class RingListing:
     def _list(self, site: str) -> _Listing:
         table, sites = self._cluster.table, self._cluster.sites
         lists = [ownership.readers for ownership in table.ownerships]
-        if site == m.ALL_SITES or len(sites.order) == 1:
+        if site == m.ALL_SITES or not sites.nodes:
             return _Listing(site or sites.first, *pack_owners(table.names, lists), True)
         served = {names: sites.serving(names, site) for names in dict.fromkeys(lists)}
         listed = list(sites.split([names[0] for names in served.values() if names]))
+        if not site and sites.retired.issuperset(listed):
+            # Clients must know the next site's nodes before a scan finds them among the replicas.
+            listed += [x.name for x in self._sites if x.n][:1]
         members = [name for name in table.names if sites.of(name) in listed]
-        is_stable = len(listed) == 1 and all(sites.live(x) == sites.split(x) for x in served)
+        is_stable = len(listed) == 1 and all(
+            sites.knows(names) and sites.live(names) == sites.split(names) for names in served
+        )
         packed = pack_owners(members, [served[names] for names in lists])
-        return _Listing(site or next(iter(listed), sites.first), *packed, is_stable)
+        if site and listed != [site]:
+            raise _filling(site)
+        return _Listing(next(iter(listed), sites.first), *packed, is_stable)
 
     def _response(self, request: m.Ring, listing: _Listing) -> m.RingIs:
         config, cluster, table = self._config, self._cluster, self._cluster.table

@@ -10,7 +10,7 @@ from dynamo.core.quorum.sites import Names, SiteMap
 class LocalReplicas:
     """One ownership record, as the requests that the node `me` receives use it.
 
-    If its site has no replicas of the partition, those of the oldest site take their place.
+    In a retired site without replicas of the partition, those of the oldest site take their place.
     """
 
     __slots__ = (
@@ -47,7 +47,9 @@ class LocalReplicas:
         self.refusal = ""  # why the node cannot serve the partition yet
         if not readers or not sites.knows(self.targets):
             self.refusal = f"{me} does not yet know this key's replicas"
-        elif own in sites.filling and sites.of(sites.serving(readers, "")[0]) != own:
+        elif (own in sites.filling and sites.of(sites.serving(readers, "")[0]) != own) or (
+            own not in (self.site, "", *sites.retired)
+        ):
             self.refusal = f"the site {own} is still receiving its replicas"
 
 

@@ -38,4 +38,5 @@ def site_map(
         nodes,
         frozenset(name for name, desired in statuses.items() if desired.is_force_removed),
         frozenset(site for site, factor in all_factors.items() if factor.n and not factor.filled),
+        frozenset(site for site, factor in all_factors.items() if not factor.n),
     )

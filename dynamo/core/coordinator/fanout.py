@@ -181,6 +181,8 @@ class Fanout:
         for hint_target in self.by_fallback_priority(op, hint_targets):
             if hint_target in op.local.remote:
                 self._store_remote_hint(op, hint_target)
+                if op.other_sites and not op.done and hint_target in op.waiting:
+                    self.send(op, hint_target, "")  # the delivery of a hint would not count
             elif nodes:
                 self.send(op, nodes.pop(0), hint_target, optional)
             elif op.is_owner and hint_target in op.outstanding:

@@ -46,6 +46,7 @@ class SiteRead(Operation):
         """`record` is the local one. A replica that has the same does not send it."""
         request = read.client, read.client_req, read.key, read.storage_key
         super().__init__(*request, read.ownership, (), read.deadline_ms, 0, 0)
+        self.waiting = read.waiting  # which may record a trace
         self._level = level
         self._record = record
         self._routing = routing
@@ -61,7 +62,8 @@ class SiteRead(Operation):
         routing, operations = self._routing, self._operations
         operations.close(self)
         self.ownership = routing.table.ownerships[self.partition]
-        self._rows, self.waiting = {}, {}
+        self._rows = {}
+        self.waiting.clear()
         try:
             routing.check_sites(self._level, [self.ownership.readers])
         except Rejected as refusal:

@@ -38,10 +38,11 @@ class SiteMap(NamedTuple):
     nodes: Mapping[str, str]  # node -> site; empty in a ring that has never used sites
     force_removed: frozenset[str] = frozenset()
     filling: frozenset[str] = frozenset()  # the sites that refuse clients
+    retired: frozenset[str] = frozenset()  # the sites whose replication factor is 0
 
     def of(self, name: str) -> str:
-        """Return a node's site."""
-        return self.nodes.get(name, self.first)
+        """Return a node's site, or "" if it is unknown."""
+        return self.nodes.get(name, "") if self.nodes else self.first
 
     def knows(self, names: Sequence[str]) -> bool:
         """Return whether the site of each node is known. Ownership can arrive before membership."""
@@ -52,7 +53,7 @@ class SiteMap(NamedTuple):
 
     def part(self, names: Sequence[str], site: str) -> Names:
         """Return the nodes of one site, in their order."""
-        if len(self.order) == 1:
+        if not self.nodes:
             return tuple(names) if site == self.first else ()
         return tuple([name for name in names if self.of(name) == site])
 

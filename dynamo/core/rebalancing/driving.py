@@ -40,6 +40,8 @@ from dynamo.core.safety.paxos import (
 BACKOFF_MS, BACKOFF_MS_MAX = 50, 5_000
 REPROPOSAL_MS = 3 * BACKOFF_MS_MAX
 RESEND_MS, RESEND_MS_MAX = 300, 5_000
+# A retired site keeps its replicas this long, so that its clients refresh their ring first.
+RETIRE_MS = 3_000
 
 
 # The stages of a move and their allowed successors. OVER: it produced an ownership record. WAIT: it
@@ -152,6 +154,10 @@ class MoveDriver:
         if again:
             move.tries = again
             move.due_ms = self.now_ms + self._pause_ms(again - 1)
+        elif task.what == "propose" and task.wanted:
+            live = self._table.sites.live
+            if live(task.ownership.current).keys() - live(task.wanted).keys():
+                move.due_ms += RETIRE_MS
 
     def _times_proposed(self, partition: int, wanted: tuple[str, ...]) -> int:
         """Return how many consecutive times this node has recently proposed these replicas."""

@@ -139,3 +139,40 @@ def test_an_explicit_majority_stays_a_majority_when_n_rises():
     hand.isolate("n1", "n2")
     assert hand.put("n1", flags=0, timeout_ms=50, ms=60).required == 3
     assert (hand.ring("n1").r, hand.ring("n1").w) == (0, 0)
+
+
+def test_a_put_with_sites_survives_a_lost_frame(hand):
+    hand.sites, first = 2, replicas(hand, "eu")[0]
+    hand.lose = lambda source, target, x: target[0] == "u" and isinstance(x, m.Replicate)
+    assert hand.put(first) is None
+    hand.heal()
+    hand.run(200)
+    assert isinstance(hand.answer(), m.PutOk)
+
+
+def test_the_trace_of_a_read_with_sites_includes_the_other_site(hand):
+    hand.sites = 2
+    *_, (_, _, _, events) = hand.get(replicas(hand, "eu")[0], flags=m.EXPLAIN).acked
+    assert set(replicas(hand, "us")) <= {event[1] for event in events}
+
+
+def test_a_replica_of_an_unknown_site_is_not_listed(hand):
+    moving = ring.proposal(99, ring.COPYING, hand.owners(), (*hand.owners(), "x1"))
+    hand.nodes["n1"].cluster.adopt(hand.partition(), ring.advanced(moving))
+    assert [name for name, *_ in hand.ring("n1", "eu").members] == ["n1", "n2", "n3", "n4"]
+
+
+def test_a_site_that_lacks_a_partition_does_not_send_its_clients_elsewhere(hand):
+    only_eu = ring.proposal(99, ring.STABLE, replicas(hand, "eu"), ())
+    hand.nodes["u1"].cluster.adopt(hand.partition(), only_eu)
+    hand.isolate("u1")
+    assert hand.ring("u1", "us").code == hand.get("u1").code == m.NOT_READY
+
+
+def test_clients_learn_of_the_next_site_before_the_oldest_loses_a_replica(hand):
+    version = hand.ring("n1").version
+    hand.stage_replicas(0, "eu")
+    commit(hand, "n1")
+    hand.run(2_500)
+    listing = hand.ring("n2")
+    assert (listing.site, listing.version, len(listing.members)) == ("eu", version, 8)
