@@ -340,13 +340,14 @@ def test_nothing_acknowledged_in_a_storm_is_missing_after_it(seed: int) -> None:
         ({"n": 2, "w": 3}, "w=3 can never be met with n=2"),
         ({"nodes": 2, "r": 3}, "r=3 can never be met by 2 nodes"),
         ({"sites": {"eu": 3, "us": 2}, "r": 3}, "r=3 can never be met by 2 nodes"),
-        ({"sites": ["eu", "us"]}, "sites must be like {'eu': 3, 'us': 3}"),
-        ({"sites": {}}, "sites must be like"),
+        ({"sites": ["eu", "us"]}, "sites must map 1 to 16 names to counts"),
+        ({"sites": {}}, "sites must map"),
+        ({"sites": {f"s{number}": 1 for number in range(17)}}, "sites must map"),
         ({"sites": {"eu": 3, "us": 0}}, "nodes must be 1 to 20, not 0"),
         ({"sites": {"eu": 3, "u s": 3}}, "a site name must have"),
         ({"sites": {"eu": 3, "us": 3}, "nodes": 3}, "nodes=3 differs from the 6 nodes in sites"),
         ({"sites": {"eu": 3}, "first_site": "us"}, "first_site must be 'eu'"),
-        ({"sites": {"eu": 3, "us": 3}, "rtt": 40}, "rtt must be 0 to 2 seconds, not 40"),
+        ({"sites": {"eu": 3, "us": 3}, "rtt": 40}, "rtt must be 0 to 0.8 seconds, not 40"),
     ],
 )
 def test_invalid_ring_arguments_are_rejected(arguments: dict[str, Any], sentence: str) -> None:

@@ -35,6 +35,29 @@ def test_nodes_join_leave_and_are_removed():
         assert ring.add_node() == "n5"
 
 
+def test_the_replacement_of_a_killed_node_inherits_its_site():
+    with Ring(sites={"eu": 1, "us": 3}, partitions=2) as ring:
+        ring.client(site="us").put_many(DATA).check()
+        new = ring.add_node("spare")
+        ring.kill("n3")
+        ring.change([{"verb": "replace", "node": "n3", "by": new}])
+        assert ring.sites == {"eu": ["n1"], "us": ["n2", "n4", "spare"]}
+        assert rows(ring)["spare"] == 20
+
+
+def test_the_status_has_the_lag_of_a_cut_off_site():
+    with Ring(sites={"eu": 1, "us": 1}, partitions=2) as ring:
+        ring.advance(3)
+        ring.cut_off("us")
+        ring.client()["k"] = 1
+        ring.advance(2)
+        assert ring.status()["sites"] == ring.sites
+        assert 2 <= ring.status()["lag"]["eu"]["us"] < 2.1
+        ring.heal()
+        ring.wait_converged()
+        assert ring.status()["lag"]["eu"]["us"] < 0.1
+
+
 def test_invalid_changes_are_rejected_and_change_nothing():
     with pytest.raises(RuntimeError, match="not open"):
         Ring().set_replicas(2)

@@ -120,6 +120,10 @@ class ChangeableCluster(SimulatedCluster):
         if not contacts:
             raise Refusal("no node is serving requests")
         name, node = next(iter(contacts.items()))
+        # A node that is replaced while it appears to be up would be expected to hand off its data.
+        for old in (x.get("node", "") for x in changes if x.get("verb") == "replace"):
+            if old not in self._responsive() and node.changes.state(old) == "up":
+                raise Refusal(f"{name} has not detected yet that {old} is down")
         self.world.command(name, "clear", {})
         for change in changes:
             located = self.world.network.sites.get(change.get("node", ""))

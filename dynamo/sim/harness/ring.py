@@ -152,6 +152,10 @@ class Ring(ChangeableCluster, Clock):
         pair of sites is omitted while its lag is unknown.
         """
         self._check_open()
+        if len(self.sites) > 1:  # a node measures the lag at the time of its latest step
+            for name in self._responsive():
+                self.world.wants_turn(self.world.hosts[name])
+            self.world.run_until(self.world.now_ms)
         reports = self._reports("status")
         first = next(iter(reports.values()), None)
         lag: dict[str, dict[str, float]] = {site: {} for site in self.sites}

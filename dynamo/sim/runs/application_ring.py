@@ -33,6 +33,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import DEFAULT_SITE, Config, check_site_name
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.cluster.site_layout import SITES_MAX
 from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.oracle import Oracle
@@ -48,7 +49,7 @@ SETTLE_MS = 300  # time for all nodes to hear from each other after starting
 WINDOW_MS = 500  # faults are generated one window of this length at a time
 READY_MS = 3_000  # as in `dynamo.local`; with a peer down, some partitions may be unable to sync
 LOG_LINES_MAX = 40_000
-RTT_S_MAX = 2
+RTT_S_MAX = 0.8  # a move needs a round trip within `paxos.ATTEMPT_MS`
 OPERATOR = b"(operator)"  # the client token of `_World.command`
 
 # The same as in `dynamo.local`, so that a failed node is detected as quickly.
@@ -129,8 +130,8 @@ def _layout(nodes: int | None, sites: Mapping[str, int] | None, first: str) -> d
     """Return each node's site. Raises ConfigurationError for invalid counts or site names."""
     if sites is None:
         sites = {first: 3 if nodes is None else nodes}
-    elif not isinstance(sites, Mapping) or not sites:
-        raise ConfigurationError(f"sites must be like {{'eu': 3, 'us': 3}}, not {sites!r}")
+    elif not isinstance(sites, Mapping) or not 1 <= len(sites) <= SITES_MAX:
+        raise ConfigurationError(f"sites must map 1 to {SITES_MAX} names to counts, not {sites!r}")
     for count in sites.values():
         if type(count) is not int or not 1 <= count <= NODES_MAX:
             raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {count!r}")
