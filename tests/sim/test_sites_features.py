@@ -421,7 +421,7 @@ def test_a_retired_site_hands_over_its_last_writes_and_can_be_filled_again():
     acknowledged = {}
 
     def write(kv):
-        with pytest.raises(dynamo.ConfigurationError):
+        with suppress(dynamo.ConfigurationError):
             for number in range(1_000):
                 kv[f"k{number}"] = number
                 acknowledged[f"k{number}"] = number
@@ -434,7 +434,7 @@ def test_a_retired_site_hands_over_its_last_writes_and_can_be_filled_again():
     with ring_of(**QUICK_PURGE) as ring:
         ring.run(write, retire, site="us")
         eu = ring.client(site="eu")
-        assert len(acknowledged) > 10
+        assert 10 < len(acknowledged) < 1_000
         assert eu.get_many(acknowledged).found == acknowledged
         eu.delete_all()
         await_rows(ring, eu=0, us=0)

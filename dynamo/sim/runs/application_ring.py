@@ -35,7 +35,6 @@ from dynamo.core.base.config import DEFAULT_SITE, Config, check_site_name
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.site_layout import SITES_MAX
 from dynamo.core.node import Node
-from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.cluster.world import World
@@ -119,7 +118,7 @@ def plan(faults: str | Sequence[str]) -> FaultPlan:
         )
     kinds = tuple(faults)
     for kind in kinds:
-        if kind not in KINDS:
+        if kind not in (*KINDS, "site"):
             close = get_close_matches(str(kind), KINDS, 1)
             guess = f"; did you mean {close[0]!r}?" if close else "."
             raise ConfigurationError(f"no fault {kind!r}{guess} Kinds are: {', '.join(KINDS)}")
@@ -314,8 +313,7 @@ class SimulatedCluster:
         first = site_of["n1"]
         if node_options.setdefault("first_site", first) != first:
             raise ConfigurationError(f"first_site must be {first!r}, the first of sites")
-        smallest = min(Counter(site_of.values()).values())
-        config = _config(smallest, node_options)
+        config = _config(min(Counter(site_of.values()).values()), node_options)
         if type(rtt) not in (int, float) or not 0 <= rtt <= RTT_S_MAX:
             raise ConfigurationError(f"rtt must be 0 to {RTT_S_MAX} seconds, not {rtt!r}")
         if type(seed) is not int:
@@ -337,11 +335,10 @@ class SimulatedCluster:
         founders = [name for name in site_of if site_of[name] == first]
         self.world = _World(seed, founders, config, network, Oracle(), check_rows_every=1 << 30)
         for name in self.nodes[len(founders) :]:
-            self.world.add_host(name)
+            self.world.add_host(name, site_of[name])
         self.world.judges = []  # the application is under test, not the nodes
         self.world.logging = True
-        copies = min(config.n, smallest)
-        self._nemesis = Nemesis(self.world, False, w=min(config.w or quorum(copies), copies))
+        self._nemesis = Nemesis(self.world, False, w=0)
 
     def __repr__(self) -> str:
         return f"dynamo.sim.Ring({self._layout}, seed={self.seed}, faults={self.faults!r})"
