@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
@@ -57,6 +58,22 @@ def test_the_page_has_every_metric_that_a_node_exports_and_no_other(
     listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE, re.MULTILINE)
     assert len(listed) == len(set(listed))
     assert sorted(listed) == sorted(exported(node_metrics))
+
+
+def test_site_lag_is_infinite_without_a_bound_and_is_not_cached(
+    node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, bounds = node_metrics._node, {"eu": {"us": 39}}
+    sites = [Site("eu", 1, SERVING, ("n1",)), Site("us", 1, SERVING, ("n2",))]
+    monkeypatch.setattr(node.cluster, "site_list", lambda: sites)
+    monkeypatch.setattr(node.site_lag, "report", lambda: {"sites": bounds})
+    node_metrics.report()
+    bounds["eu"]["us"] = 250
+    lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
+    assert [line for line in lines if line.startswith("dynamo_site_lag")] == [
+        'dynamo_site_lag_seconds{source="eu",target="us"} 0.25',
+        'dynamo_site_lag_seconds{source="us",target="eu"} +Inf',
+    ]
 
 
 def test_names_follow_the_conventions(node_metrics: NodeMetrics) -> None:

@@ -44,7 +44,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     shown = [block for block in commands(page.read_text("utf-8")) if not block.mark]
     printed = type_in(shown, tmp_path)
     if page.name == "change-the-ring.md":
-        assert printed.count("DONE: ") == 3, "it grows, it shrinks, it is repaired"
+        assert printed.count("DONE: ") == 5, "a join, a leave, a replacement, two changes of N"
 
 
 class Console(InteractiveConsole):
