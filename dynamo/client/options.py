@@ -20,12 +20,11 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.core.base.config import check_site_name
+from dynamo.core.base.config import SITES_MAX, check_site_name
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 
 CONTEXT_BYTES_DEFAULT = 128 << 20
-SITES_MAX = 16
 DEFAULT_PORT = 7001
 DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 

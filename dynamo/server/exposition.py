@@ -17,6 +17,16 @@ def missing_dependency() -> str:
     return ""
 
 
+def aged(families: Sequence[Sequence[Any]], age_s: float) -> Sequence[Sequence[Any]]:
+    """Add the age of cached metrics to the replication lag, which must never be too low."""
+    return [
+        (*family[:3], [[labels, float(value) + age_s] for labels, value in family[3]])
+        if family[0] == "dynamo_site_lag_seconds"
+        else family
+        for family in families
+    ]
+
+
 def format_metrics(families: Sequence[Sequence[Any]]) -> str:
     """Format all metric families, each with its help text and type."""
     from prometheus_client.exposition import generate_latest

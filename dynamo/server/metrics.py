@@ -29,6 +29,7 @@ from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
 from dynamo.server.config import Settings
+from dynamo.server.loop import monotonic_ms
 from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
 
 Family = tuple[str, str, str, list[list[Any]]]
@@ -213,7 +214,7 @@ class NodeMetrics:
     def _site_lag(self) -> Family:
         """Return a sample for each pair of sites with replicas. JSON has no number for +Inf."""
         sites = [site for site in self._node.cluster.site_list() if site.state != EMPTY]
-        bounds = self._node.site_lag.report()["sites"] if len(sites) > 1 else {}
+        bounds = self._node.site_lag.report(monotonic_ms())["sites"] if len(sites) > 1 else {}
         samples = []
         for source, target in permutations(sites, 2):
             ms = bounds.get(source.name, {}).get(target.name)

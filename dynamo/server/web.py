@@ -22,7 +22,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dynamo.server.exposition import CONTENT_TYPE, format_metrics
+from dynamo.server.exposition import CONTENT_TYPE, aged, format_metrics
 
 CONNECTIONS_MAX = 32
 REQUEST_BYTES = 8 << 10
@@ -78,9 +78,14 @@ class ReportCache:
         self._received_s, self._requested_s = time.monotonic(), 0.0
         self._received.set()
 
+    @property
+    def age_s(self) -> float:
+        """The time since the latest report arrived."""
+        return time.monotonic() - self._received_s
+
     async def latest(self) -> dict[str, Any]:
         """Return a report that is at most a second old. Raises NodeStalled."""
-        if self._report and time.monotonic() - self._received_s < CACHE_S:
+        if self._report and self.age_s < CACHE_S:
             return self._report
         if not self._requested_s:
             self._received.clear()
@@ -168,7 +173,9 @@ class HttpListener:
             report = await self._reports.latest()
         except NodeStalled as error:
             return HttpResponse(503, f"{error}\n")
-        return HttpResponse(200, format_metrics(report["metrics"]), CONTENT_TYPE)
+        return HttpResponse(
+            200, format_metrics(aged(report["metrics"], self._reports.age_s)), CONTENT_TYPE
+        )
 
 
 async def run(name: str, listener: socket.socket, node: socket.socket) -> None:

@@ -19,7 +19,7 @@ from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
-from dynamo.server.exposition import format_metrics
+from dynamo.server.exposition import aged, format_metrics
 from dynamo.server.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
@@ -60,18 +60,18 @@ def test_the_page_has_every_metric_that_a_node_exports_and_no_other(
     assert sorted(listed) == sorted(exported(node_metrics))
 
 
-def test_site_lag_is_infinite_without_a_bound_and_is_not_cached(
+def test_site_lag_is_infinite_without_a_bound_and_includes_the_age_of_a_cache(
     node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, bounds = node_metrics._node, {"eu": {"us": 39}}
     sites = [Site("eu", 1, SERVING, ("n1",)), Site("us", 1, SERVING, ("n2",))]
     monkeypatch.setattr(node.cluster, "site_list", lambda: sites)
-    monkeypatch.setattr(node.site_lag, "report", lambda: {"sites": bounds})
+    monkeypatch.setattr(node.site_lag, "report", lambda now_ms: {"sites": bounds})
     node_metrics.report()
     bounds["eu"]["us"] = 250
-    lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
+    lines = format_metrics(aged(node_metrics.report()["metrics"], 0.5)).splitlines()
     assert [line for line in lines if line.startswith("dynamo_site_lag")] == [
-        'dynamo_site_lag_seconds{source="eu",target="us"} 0.25',
+        'dynamo_site_lag_seconds{source="eu",target="us"} 0.75',
         'dynamo_site_lag_seconds{source="us",target="eu"} +Inf',
     ]
 

@@ -177,10 +177,11 @@ def _node_table(view: KeyView) -> Any:
 
 
 def _would_be_fallback(view: KeyView, version: NodeVersion) -> bool:
-    """Whether this node is the first live fallback while a replica is down."""
-    if all(view.states[name] != "down" for name in view.owners):
+    """Whether this node is the first live fallback while a replica of its site is down."""
+    far = [other.name for other in view.versions if other.site != version.site]
+    if all(view.states[name] != "down" for name in view.owners if name not in far):
         return False
-    up = [name for name in view.fallbacks if view.states[name] == "up"]
+    up = [name for name in view.fallbacks if view.states[name] == "up" and name not in far]
     return up[:1] == [version.name] and not any(hint.held_by == version.name for hint in view.hints)
 
 

@@ -111,15 +111,15 @@ class Preview:
                 f"the site {name} will keep no replicas and serve no clients: the loss of "
                 f"{' and '.join(others)} then loses all data"
             )
-        w, w_now = (levels.default_r_w(self._config, count)[1] for count in (n, site["n_now"]))
+        w = levels.default_r_w(self._config, n)[1]
         if len(others) > 1:
             what = f"in {name} can lose acknowledged writes that have not reached another site"
+        elif w < n:
+            what = f"can lose recent writes, and the loss of {n} can lose keys entirely"
         else:
-            what = (
-                f"can lose acknowledged writes, and the loss of {n} can lose every replica of a key"
-            )
+            what = f"can lose keys entirely, which now takes {site['n_now']}"
         disks = "1 disk" if w == 1 else f"{w} disks"
-        return f"with {_copies(n)} and w={w}, the loss of {disks} (now {w_now}) {what}"
+        return f"with {_copies(n)} and w={w}, the loss of {disks} {what}"
 
     def _state(self, name: str) -> str:
         if name not in self._states:

@@ -107,8 +107,9 @@ class SiteLag:
                         times[site] = min(times[site], op.stored_ms)
         self._own.update(times)
 
-    def _ages(self, times: Times) -> dict[str, int]:
-        return {site: self._turn.now_ms - at_ms + 1 for site, at_ms in times.items()}
+    def _ages(self, times: Times, now_ms: int = 0) -> dict[str, int]:
+        now_ms = max(now_ms, self._turn.now_ms)
+        return {site: now_ms - at_ms + 1 for site, at_ms in times.items()}
 
     def on_ask(self, sender: str, message: m.AskLag, sent_at_ms: int) -> None:
         self._update_own()
@@ -156,8 +157,8 @@ class SiteLag:
                 at_ms = min(other[target] for _, other in heard)
                 known[target] = max(known.get(target, at_ms), at_ms)
 
-    def report(self) -> reports.Lag:
-        """Return the bounds between the sites that have members and replicas."""
+    def report(self, now_ms: int = 0) -> reports.Lag:
+        """Return the bounds between sites. A caller between two steps must pass the time."""
         if len(self._cluster.sites.order) == 1:
             return {"sites": {}, "own": {}, "members": [], "view": 0}
         self._update_own()
@@ -168,8 +169,8 @@ class SiteLag:
             if self._members(site)
         }
         return {
-            "sites": {site: self._ages(times) for site, times in self._known.items()},
-            "own": self._ages(self._own),
+            "sites": {site: self._ages(times, now_ms) for site, times in self._known.items()},
+            "own": self._ages(self._own, now_ms),
             "members": list(self._members(self._cluster.sites.of(self._me))),
             "view": self._view,
         }

@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass, fields
 
 DEFAULT_SITE = "default"
+SITES_MAX = 16
 SITE_NAME_MAX = 32
 SITE_NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{SITE_NAME_MAX - 1}}}")
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from dynamo.core.base.config import Config
+from dynamo.core.base.config import SITES_MAX, Config
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.goals import Decision
 from dynamo.core.cluster.items import REPLICAS_MAX
 from dynamo.core.cluster.membership_ops import MembershipOp, Refusal, check_sites_supported
-from dynamo.core.cluster.site_layout import SITES_MAX, factor_of
+from dynamo.core.cluster.site_layout import factor_of
 from dynamo.core.quorum.levels import resolve_level
 
 

@@ -139,3 +139,5 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
         hand.kill(name)
     hand.run(2_000)
     assert 0 <= hand.lag() - (hand.now - destroyed_ms) < 300
+    between_steps = hand.nodes["u1"].site_lag.report(hand.now + 700)
+    assert between_steps["sites"]["eu"]["us"] >= hand.lag() + 700
