@@ -45,6 +45,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
+from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import ConfigError, Settings, load
 from dynamo.server.discovery import Discovery
 from dynamo.server.exit_codes import (
@@ -57,7 +58,7 @@ from dynamo.server.exit_codes import (
 )
 from dynamo.server.http_process import HttpProcess
 from dynamo.server.lifecycle import Lifecycle
-from dynamo.server.loop import Server, StartError, monotonic_ms
+from dynamo.server.loop import Server, StartError
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.timing import RequestStats

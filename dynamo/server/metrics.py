@@ -28,8 +28,8 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
+from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
-from dynamo.server.loop import monotonic_ms
 from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
 
 Family = tuple[str, str, str, list[list[Any]]]

@@ -173,9 +173,8 @@ class HttpListener:
             report = await self._reports.latest()
         except NodeStalled as error:
             return HttpResponse(503, f"{error}\n")
-        return HttpResponse(
-            200, format_metrics(aged(report["metrics"], self._reports.age_s)), CONTENT_TYPE
-        )
+        families = aged(report["metrics"], self._reports.age_s)
+        return HttpResponse(200, format_metrics(families), CONTENT_TYPE)
 
 
 async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
