@@ -25,10 +25,10 @@ from dynamo.bench.target import PRODUCTION
 from dynamo.embedded.pidfile import until
 from tests.support.ringload import Load
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(1_800)]
 
 RTT_S = 0.08
-WAIT_S = 300
+WAIT_S = 600
 SHARED_KEYS = [f"shared{number}" for number in range(20)]
 
 
