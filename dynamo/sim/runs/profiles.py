@@ -491,6 +491,7 @@ def _varied_client(rng: random.Random, config: Config, site: str) -> ClientProfi
         {"read": 40, "modify": 20, "scan": 1, **weights},
         keys=8,
         think_ms=rng.choice((40, 80)),
+        lanes=2,
         timeout_ms=rng.choice((400, 900)),
         levels=strict(config, config.n) if is_strict else OWN_LEVELS,
         sloppy=rng.random() < 0.8,

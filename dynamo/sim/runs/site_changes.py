@@ -71,6 +71,7 @@ class SiteStepGenerator:
             # The founders would create a second ring if all of them lost their disks (G8).
             return [self._step(at_ms, change, sites[-1] if change == "wipe" else site)]
         if change == "add":
+            at_ms //= 2  # filling takes two seconds, since new stores abstain from votes (V7)
             site, count = sites[-1], rng.choice((1, 2, 3, 3))
             steps = [self._step(at_ms, "replicas", site, self._new_nodes(site, 3), count)]
         else:
