@@ -87,13 +87,10 @@ class Ring(RingLifecycle):
 
     def _add_sites(self) -> None:
         """Add the sites in which no node has joined yet, even after an interrupted creation."""
-        unjoined, n = self._unjoined(), self._setting("n")
-        changes: list[dict[str, Any]] = []
-        for site, names in self.sites.items():
+        unjoined = self._unjoined()
+        for site, names in self.sites.items():  # one change each, so that they age in this order
             if unjoined.issuperset(names):
-                changes += self._replicas_changes(n, site)
-        if changes:
-            self.change(changes)
+                self.set_replicas(self._setting("n"), site)
 
     # --- addresses and clients --------------------------------------------------------------------
 
@@ -271,7 +268,7 @@ class Ring(RingLifecycle):
 
     def _with_site(self, change: Mapping[str, Any]) -> Mapping[str, Any]:
         """Add the site that was given to `add_node` to a join."""
-        if change["verb"] == "join" and change["node"] in self.nodes:
+        if change["verb"] == "join" and change.get("node") in self.nodes:
             site = self._entries[change["node"]].site
             return {"site": site, **change} if site else change
         return change
@@ -350,14 +347,13 @@ class Ring(RingLifecycle):
         Nodes from `add_node(site=site)` join in the same change. A count of 0 retires the site.
         Raises ChangeFailed.
         """
-        self.change(self._replicas_changes(count, site), timeout)
-
-    def _replicas_changes(self, count: int, site: str | None) -> list[dict[str, Any]]:
+        change = {"verb": "replicas", "replicas": count}
         if site is None:
-            return [{"verb": "replicas", "replicas": count}]
-        unjoined = self._unjoined() if count else set()
-        joins = [{"verb": "join", "node": x} for x in self._nodes_of(site) if x in unjoined]
-        return [*joins, {"verb": "replicas", "site": site, "replicas": count}]
+            self.change([change], timeout)
+            return
+        names = sorted(self._unjoined().intersection(self._nodes_of(site))) if count else []
+        joins = [{"verb": "join", "node": name} for name in names]
+        self.change([*joins, {**change, "site": site}], timeout)
 
     def remove_site(self, site: str, timeout: Seconds = CHANGE_S) -> None:
         """Remove a site whose nodes are all down, by force. Its unsent writes are lost."""

@@ -94,6 +94,16 @@ def test_a_ring_outlives_its_first_site(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
+def test_clients_without_a_site_use_the_oldest_remaining_one_in_the_given_order() -> None:
+    sites = {"eu": 1, "us": 1, "ap": 1}
+    with dynamo.local(sites=sites, durability="memory", partitions=4) as ring:
+        ring.kill("n1")
+        ring.remove_site("eu")
+        with ring.client(timeout=10) as kv:
+            assert kv.put("key", 1, explain=True).trace.coordinator == "n2"
+
+
+@pytest.mark.thorough
 def test_an_interrupted_creation_is_completed_on_the_next_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
