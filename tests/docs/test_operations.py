@@ -66,7 +66,7 @@ def test_site_lag_is_infinite_without_a_bound_and_includes_the_age_of_a_cache(
     node, bounds = node_metrics._node, {"eu": {"us": 39}}
     sites = [Site("eu", 1, SERVING, ("n1",)), Site("us", 1, SERVING, ("n2",))]
     monkeypatch.setattr(node.cluster, "site_list", lambda: sites)
-    monkeypatch.setattr(node.site_lag, "report", lambda now_ms: {"sites": bounds})
+    monkeypatch.setattr(node.site_lag, "report", lambda now_ms=0: {"sites": bounds})
     node_metrics.report()
     bounds["eu"]["us"] = 250
     lines = format_metrics(aged(node_metrics.report()["metrics"], 0.5)).splitlines()

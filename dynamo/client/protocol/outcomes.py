@@ -167,7 +167,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
                 f"a key group needs 0.4.0 or later on every node, and {node.name} runs an older "
                 "version: upgrade first"
             )
-        return errors.ConfigurationError(f"{subject(op)} was refused by {node.name}: {text}")
+        return errors.ConfigurationError(f"{subject(op)} was refused by {node.shown}: {text}")
     facts = _facts(op, now_ms)
     facts.update(required=failed.required, received=failed.received)
     facts.update(coordinator=node.name, asked=len(failed.acked) + len(failed.silent))
@@ -175,7 +175,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
     if code == m.BAD_CONTEXT:
         facts["hint"] = OLD_READ
     if kind is not None:
-        return kind(f"{subject(op)} was refused by {node.name}: {text}", **facts)
+        return kind(f"{subject(op)} was refused by {node.shown}: {text}", **facts)
     kind = _NOTHING_DONE.get(code)
     if kind is None or op.maybe_applied:
         return _timeout(op, now_ms, node, failed)
@@ -187,7 +187,7 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
     if code == m.NO_REPLICA:
         facts["alive"] = failed.received
         facts["hint"] = "The key may exist on its replicas: try again later"
-    return kind(f"{subject(op)} was refused by {node.name}: {text}; nothing was done", **facts)
+    return kind(f"{subject(op)} was refused by {node.shown}: {text}; nothing was done", **facts)
 
 
 def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.QuorumTimeout:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import cache
 
 from dynamo.core.admin.preview import count_text
 from dynamo.core.base import reports
@@ -140,13 +141,14 @@ class RingView:
         silent: Counter[str] = Counter()
         few = 0
         gone: list[str] = []
+        too_few = cache(self._too_few)  # many partitions have the same lists
         for partition in progress.unfinished:
             current, goal = (
                 self._cluster.table.ownerships[partition].current,
                 self._cluster.goals[partition].owners,
             )
             silent.update(name for name in goal if name not in current and self._state(name) != UP)
-            if self._too_few(current, goal):
+            if too_few(current, goal):
                 few += 1
                 gone += [
                     n

@@ -24,7 +24,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership, OwnershipTable
 from dynamo.core.quorum import sites
-from dynamo.core.quorum.sites import SiteQuorum
+from dynamo.core.quorum.sites import Names, SiteQuorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import (
@@ -42,6 +42,7 @@ REPROPOSAL_MS = 3 * BACKOFF_MS_MAX
 RESEND_MS, RESEND_MS_MAX = 300, 5_000
 # A retired site keeps its replicas this long, so that its clients refresh their ring first.
 RETIRE_MS = 3_000
+STEPS_MAX = 4_096
 
 
 # The stages of a move and their allowed successors. OVER: it produced an ownership record. WAIT: it
@@ -138,6 +139,9 @@ class MoveDriver:
         self.has_work = True  # `moves` must look for work again
         # partition -> (replicas last proposed, consecutive proposals of them, time)
         self._proposed: dict[int, tuple[tuple[str, ...], int, int]] = {}
+        # (current, goal) -> `next_owners`, which is needed twice a second for each pending move
+        self._steps: dict[tuple[Names, Names], Names] = {}
+        self._steps_version = -1
         self.active: dict[int, Move] = {}
         self.waiting: dict[int, Move] = {}
 
@@ -292,10 +296,14 @@ class MoveDriver:
     def next_owners(self, partition: int, ownership: Ownership) -> tuple[str, ...]:
         """The replicas after the partition's next move, or () if it has those of its goal."""
         cluster = self._cluster
-        goal = cluster.goals[partition].owners
-        if not goal:
+        lists = ownership.current, cluster.goals[partition].owners
+        if not lists[1]:
             return ()
-        return rules.next_owners(cluster.sites, ownership.current, goal, cluster.has_departed)
+        if self._steps_version != cluster.membership_version or len(self._steps) >= STEPS_MAX:
+            self._steps, self._steps_version = {}, cluster.membership_version
+        if lists not in self._steps:
+            self._steps[lists] = rules.next_owners(cluster.sites, *lists, cluster.has_departed)
+        return self._steps[lists]
 
     # --- propose ------------------------------------------------------------------------------
 
