@@ -38,6 +38,7 @@ WARM_UP_S = 1.0
 WAIT_S = 600
 BATCH = 1_000
 TYPES_LISTED = 5
+ROWS = "KeysAre"  # the message that carries the rows of a transfer
 
 
 @dataclass(frozen=True)
@@ -220,13 +221,16 @@ def report(result: Json) -> Report:
     for row in result["traffic"]:
         sizes = [f"{row[name]:,}" for name in ("keys", "data_bytes", "link_bytes")]
         ratio = f"{row['ratio']:.2f}" if row["ratio"] else "-"
-        traffic.append([row["data"], *sizes, ratio, f"{row['seconds']:.1f}"])
+        rows = row["by_type"].get(ROWS, 0)
+        fixed = (row["link_bytes"] - rows) // result["config"]["partitions"]
+        traffic.append([row["data"], *sizes, ratio, f"{rows:,}", f"{fixed:,}", str(row["seconds"])])
         largest = list(row["by_type"].items())[:TYPES_LISTED]
         notes.append(f"Bytes for {row['data']}: {', '.join(f'{x} {n:,}' for x, n in largest)}.")
     if any(row["data"] == "cities" for row in result["traffic"]):
         notes.append("The cities are from GeoNames, CC BY 4.0.")
+    names = ["data", "keys", "data bytes", "link bytes", "ratio"]
     tables = [
         Table(["link", "site", "calls", "failed", *CALLS, "max"], latency, 2),
-        Table(["data", "keys", "data bytes", "link bytes", "ratio", "seconds"], traffic),
+        Table([*names, "in rows", "other/partition", "seconds"], traffic),
     ]
     return compose(result, _verdicts(result), tables, notes)
