@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.core.base.config import Config, check_site_name
-from dynamo.core.cluster.site_layout import SITES_MAX
+from dynamo.core.base.config import SITES_MAX, Config, check_site_name
 from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES

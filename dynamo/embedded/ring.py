@@ -205,8 +205,10 @@ class Ring(RingLifecycle):
         self._set_sides(side_of, True)
 
     def cut_off(self, site: str) -> None:
-        """Create a network partition between a site and all other nodes, until `heal`."""
-        self.partition(self._nodes_of(site))
+        """Disconnect a site's nodes from all others until `heal`, in addition to earlier faults."""
+        names, sides = self._nodes_of(site), self._sides
+        unused = max(sides.values(), default=-1) + 2  # unlisted nodes are on side -1
+        self._set_sides(sides | {name: unused + sides.get(name, -1) for name in names}, True)
 
     def heal(self) -> None:
         """Remove the network partition."""

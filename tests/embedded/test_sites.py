@@ -94,9 +94,17 @@ def test_a_ring_outlives_its_first_site(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_clients_without_a_site_use_the_oldest_remaining_one_in_the_given_order() -> None:
+def test_three_sites_are_cut_off_separately_and_age_in_the_given_order() -> None:
     sites = {"eu": 1, "us": 1, "ap": 1}
     with dynamo.local(sites=sites, durability="memory", partitions=4) as ring:
+        ring.cut_off("us")
+        ring.cut_off("ap")
+        assert [ring._blocked_at(name) for name in ring.nodes] == [
+            ["n2", "n3"],
+            ["n1", "n3"],
+            ["n1", "n2"],
+        ]
+        ring.heal()
         ring.kill("n1")
         ring.remove_site("eu")
         with ring.client(timeout=10) as kv:
