@@ -8,10 +8,10 @@ node polls every member, and takes the highest bound of a site's nodes:
     a -> b   ASK_LAG
     b -> a   LAG_IS    b's view, and its bound for each other site
 
-A restart, a lost disk or a removal can leave a write that no node is responsible for. The *view* is
-a hash of a site's members and their runs, and of the sites that have a replica of every partition.
-When it changes, each node of the site reports no bound until anti-entropy has verified all its rows
-(see `verification`). So does a node that has lost or refused a hint for another site.
+A restart, a lost disk, a removal or an added replica can leave a write that no node is responsible
+for. The *view* is a hash of a site's members and their runs, and of the other sites' replica
+counts. When it changes, each node of the site reports no bound until anti-entropy has verified all
+its rows (see `verification`). So does a node that has lost or refused a hint for another site.
 
 Invariant
   Z4  The bound is never too low. Bounds are combined only from all members of a site, with the
@@ -20,6 +20,8 @@ Invariant
 """
 
 from __future__ import annotations
+
+from collections import Counter
 
 import mmh3
 
@@ -58,18 +60,24 @@ class SiteLag:
         self._updated_step = -1
         self._heard: dict[str, tuple[int, Times]] = {}  # member -> its view and bounds
         self._known: dict[str, Times] = {}  # by source site
-        self._complete: tuple[int, list[str]] = (-1, [])  # cached by `table.changes`
+        self._complete: tuple[int, dict[str, int]] = (-1, {})  # cached by `table.changes`
 
     # --- this node's writes -----------------------------------------------------------------------
 
-    def _complete_sites(self) -> list[str]:
-        """Return the sites that have a replica of every partition."""
-        table = self._cluster.table
+    def _complete_sites(self) -> dict[str, int]:
+        """Return the filled sites that have every partition, with their numbers of replicas."""
+        table, sites = self._cluster.table, self._cluster.sites
         if self._complete[0] != table.changes:
-            lists = {ownership.readers for ownership in table.ownerships}
-            parts = [table.sites.live(x) if table.sites.knows(x) else {} for x in sorted(lists)]
-            sites = [site for site in table.sites.order if all(site in x for x in parts)]
-            self._complete = table.changes, sites
+            counts = {site: 0 for site in sites.order if site not in sites.filling}
+            lists = Counter((x.readers, x.write_sets[-1]) for x in table.ownerships)
+            for (readers, coming), partitions in lists.items():
+                live = sites.live(readers) if sites.knows(readers) else {}
+                counts = {
+                    site: count + partitions * len(sites.part(coming, site))
+                    for site, count in counts.items()
+                    if site in live
+                }
+            self._complete = table.changes, counts
         return self._complete[1]
 
     def _members(self, site: str) -> tuple[str, ...]:
@@ -78,7 +86,8 @@ class SiteLag:
     def _view_of(self, site: str) -> int:
         boots = self._cluster.boots
         runs = [(x, boots[x].ident if x in boots else -1) for x in self._members(site)]
-        return mmh3.hash64(repr((runs, self._complete_sites())), signed=False)[0] >> 1
+        others = [item for item in self._complete_sites().items() if item[0] != site]
+        return mmh3.hash64(repr((runs, others)), signed=False)[0] >> 1
 
     def _update_own(self) -> None:
         """Advance the own bound for each site that nothing holds back."""

@@ -141,3 +141,14 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
     assert 0 <= hand.lag() - (hand.now - destroyed_ms) < 300
     between_steps = hand.nodes["u1"].site_lag.report(hand.now + 700)
     assert between_steps["sites"]["eu"]["us"] >= hand.lag() + 700
+
+
+def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
+    hand = SiteRing(exchange_ms=600_000)
+    hand.add_site("us", replicas=1)
+    hand.until(lambda: is_current(hand))
+    stop_rows(hand)
+    hand.put("n1", ms=200)
+    hand.stage_replicas(3, "us")
+    hand.apply()
+    assert_covers_until_healed(hand, hand.now - 200)

@@ -13,6 +13,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, DesiredStatus, Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
+from dynamo.core.quorum import sites
 from dynamo.core.rebalancing import moves
 from dynamo.core.rows import tree_rebuild
 from dynamo.core.safety import paxos
@@ -575,7 +576,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     hand.check_data()
 
     # Repeat with proposers that need no promises from other nodes.
-    monkeypatch.setattr(paxos, "move_quorum", lambda config, current, forced: 1)
+    monkeypatch.setattr(sites, "move_quorum", lambda config, current, forced: 1)
     hand = MovingRing()
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
