@@ -151,4 +151,10 @@ def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
     hand.put("n1", ms=200)
     hand.stage_replicas(3, "us")
     hand.apply()
-    assert_covers_until_healed(hand, hand.now - 200)
+    hand.lose = lambda source, target, message: isinstance(message, m.Keys)
+    hand.until(lambda: not hand.nodes["n1"].hints.pending)
+    assert len([name for name in hand.holders("v") if name[0] == "u"]) == 1
+    assert not is_current(hand)
+    hand.heal()
+    hand.until(lambda: is_current(hand))
+    assert len(hand.holders("v")) == 6
