@@ -26,9 +26,10 @@ from dynamo.sim.hardware.machine import Host
 _decode = msgspec.msgpack.Decoder(list).decode
 
 
-def _all_force_removed(host: Host, owners: tuple[str, ...]) -> bool:
-    """Return whether all replicas of a partition were abandoned, so that a move takes one step."""
-    return host.node is not None and all(map(host.node.cluster.is_force_removed, owners))
+def _decides_alone(host: Host, owners: tuple[str, ...]) -> bool:
+    """Return whether all other replicas were abandoned, so that whole moves take one step."""
+    others = [name for name in owners if name != host.name]
+    return host.node is not None and all(map(host.node.cluster.is_force_removed, others))
 
 
 class OwnershipChecker(Checker):
@@ -62,9 +63,23 @@ class OwnershipChecker(Checker):
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
-            if new.phase == DONE and before is not None and _all_force_removed(host, old.current):
-                self._switched(host, int(key[2:]), new.ver, old.current, new.current)
+            if before is not None and _decides_alone(host, old.readers):
+                self._note_unseen_switch(host, int(key[2:]), old, new)
             self._check_register(host, int(key[2:]), new)
+
+    def _note_unseen_switch(
+        self, host: Host, partition: int, old: Ownership, new: Ownership
+    ) -> None:
+        """Add the moves that a node finished within one step to the chain."""
+        last, owners = self._last_switch(partition)
+        if new.phase == DONE:
+            self._switched(host, partition, new.ver, old.readers, new.current)
+        elif new.ver > last and sorted(new.current) != sorted(owners):  # the next move has begun
+            self._switched(host, partition, new.ver - 1, old.readers, new.current)
+
+    def _last_switch(self, partition: int) -> tuple[int, tuple[str, ...]]:
+        first = 0, self.world.census.first[partition]
+        return max(self._chains.get(partition, {}).items(), default=first)
 
     def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         for names in (ownership.current, ownership.next):
@@ -93,8 +108,7 @@ class OwnershipChecker(Checker):
         chain = self._chains.setdefault(partition, {})
         if ver in chain:
             return
-        last = max(chain, default=0)
-        owners = chain[last] if chain else self.world.census.first[partition]
+        last, owners = self._last_switch(partition)
         if ver < last or sorted(current) != sorted(owners):
             self.oracle.accuse(
                 "I10",
