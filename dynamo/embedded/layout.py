@@ -211,7 +211,8 @@ def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, A
     mine, theirs = ({x: y.get(x, CORE_DEFAULTS.get(x)) for x in names} for y in (wanted, actual))
     other = [name for name in names if mine[name] != theirs[name]]
     if other:
-        ports = {x.name: x.client_port for x in map(NodeEntry._make, running["places"])}
+        entries = [NodeEntry(*entry) for entry in running["places"]]
+        ports = {entry.name: entry.client_port for entry in entries}
         seeds = ",".join(f"{HOST}:{ports[name]}" for name in running["nodes"])
         raise InUse(
             f"{path} is in use as a ring with {_settings_text({x: theirs[x] for x in other})}, not "
