@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dynamo.core.base.config import SITES_MAX as SITES_MAX
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.items import COUNTER_MAX, DesiredStatus, ReplicationFactor
 from dynamo.core.quorum.sites import SiteMap

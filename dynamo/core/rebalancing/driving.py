@@ -192,7 +192,9 @@ class MoveDriver:
             if self._is_copying(move):
                 move.progress_ms = self.now_ms
             self._resend(move)
-            self._confirmed(move, "", 0)
+            # This node may have abstained at first, and its quorum may need it.
+            abstained = self._me if move.refusals.get(self._me) == UNSYNCED else ""
+            self._confirmed(move, abstained, self._ballots.confirmed_under(move.partition))
 
     def _is_copying(self, move: Move) -> bool:
         copy = self._exchange.copies.by_partition.get(move.partition)

@@ -31,9 +31,8 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import DEFAULT_SITE, Config, check_site_name
+from dynamo.core.base.config import DEFAULT_SITE, SITES_MAX, Config, check_site_name
 from dynamo.core.cluster.membership_ops import Refusal
-from dynamo.core.cluster.site_layout import SITES_MAX
 from dynamo.core.node import Node
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller, Ended

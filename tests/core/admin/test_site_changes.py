@@ -277,3 +277,18 @@ def test_a_node_with_a_wrong_n_does_not_lock_out_earlier_releases():
     node = hand.nodes["n1"]
     node.cluster.adopt(0, ring.proposal(9, ring.STABLE, ("n1", "n2", "n3"), ()))
     assert not node.turn.has_sites
+
+
+def test_a_driver_that_abstained_after_losing_its_disk_confirms_later():
+    hand = loaded(2, n=2, partitions=1)
+    hand.stage_replicas(1)
+    hand.hold = lambda source, target, message: isinstance(message, m.Registered)
+    commit(hand, "n1")
+    hand.until(lambda: all(x.table.ownerships[0].next for x in hand.nodes.values()))
+    (driver,) = hand.nodes["n1"].table.ownerships[0].next
+    hand.kill(driver)
+    hand.wipe(driver)
+    hand.start(driver)
+    hand.release()
+    hand.finish()
+    assert all(hand.read(driver, key) == [key] for key in KEYS)
