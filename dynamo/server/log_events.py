@@ -43,8 +43,8 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     ),
     "another ring: settings differ": (
         WARNING,
-        "ignoring a node with different settings: n, r, w and partitions must be the same on all "
-        "nodes",
+        "ignoring a node with different settings: n, r, w, partitions and first_site must be the "
+        "same on all nodes",
         "node",
     ),
     "refused what a node tells of the ring": (

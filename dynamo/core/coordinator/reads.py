@@ -645,7 +645,8 @@ class Reads:
         responded = [*op.acked, *op.remote_rows] if op.remote_rows else op.acked[:]
         if op.flags & EXPLAIN:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
-            responded = tracing.acked_with_trace(op, stale)
+            remote = self._table.local(op.partition).remote if op.remote_rows else ()
+            responded = tracing.acked_with_trace(op, stale, remote)
         self.replies.reply(
             op.client,
             m.GetOk(

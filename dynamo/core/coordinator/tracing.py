@@ -12,6 +12,7 @@ nothing for tracing.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from dynamo.core.base.turn import Turn
@@ -43,12 +44,12 @@ class RequestTrace(dict[str, str]):
         del self[name]
         return hint_target
 
-    def trace(self, op: Operation, stale: list[str]) -> list[Any]:
+    def trace(self, owners: Sequence[str], stale: list[str]) -> list[Any]:
         """The trace so far."""
-        return [self._me, list(op.owners), stale, self._events[:]]
+        return [self._me, list(owners), stale, self._events[:]]
 
 
-def acked_with_trace(op: Operation, stale: list[str]) -> list[Any]:
-    """The names of the nodes that responded, followed by the trace."""
+def acked_with_trace(op: Operation, stale: list[str], remote: Sequence[str] = ()) -> list[Any]:
+    """The nodes that responded, and then the trace. `remote` are replicas in other sites."""
     assert isinstance(op.waiting, RequestTrace), "only requests with EXPLAIN have a trace"
-    return [*op.acked, op.waiting.trace(op, stale)]
+    return [*op.acked, op.waiting.trace([*op.owners, *remote], stale)]

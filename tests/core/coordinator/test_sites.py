@@ -152,8 +152,9 @@ def test_a_put_with_sites_survives_a_lost_frame(hand):
 
 def test_the_trace_of_a_read_with_sites_includes_the_other_site(hand):
     hand.sites = 2
-    *_, (_, _, _, events) = hand.get(replicas(hand, "eu")[0], flags=m.EXPLAIN).acked
+    *_, (_, owners, _, events) = hand.get(replicas(hand, "eu")[0], flags=m.EXPLAIN).acked
     assert set(replicas(hand, "us")) <= {event[1] for event in events}
+    assert sorted(owners) == sorted(hand.owners())
 
 
 def test_a_replica_of_an_unknown_site_is_not_listed(hand):
