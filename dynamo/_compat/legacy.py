@@ -16,7 +16,9 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar, get_origin
 import msgspec
 
 from dynamo.core.base import frames, messages
+from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import Ownership
+from dynamo.core.quorum.sites import NodePredicate, move_quorum, sources_needed
 
 if TYPE_CHECKING:
     from dynamo.admin.survey import Survey
@@ -158,3 +160,11 @@ def words(key: str | bytes, bucket: str | None) -> str:
 
     word = suggest.shell_word(suggest.key(key))
     return f"{word} -b {suggest.shell_word(bucket)}" if bucket else word
+
+
+def replicas_needed(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
+    """How many replicas of one site must respond before the partition can move to a new node."""
+    return max(
+        move_quorum(config, current, is_force_removed),
+        sources_needed(config, current, is_force_removed, ""),
+    )

@@ -64,7 +64,6 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
@@ -72,7 +71,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, parse_ownership
 from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Ownership
-from dynamo.core.quorum.sites import NodePredicate, SiteMap, SiteQuorum, move_quorum, sources_needed
+from dynamo.core.quorum.sites import NodePredicate, SiteMap, SiteQuorum
 from dynamo.core.rows.replica import Replica
 
 ATTEMPT_MS = 1_000  # an attempt's promises are not used after this long
@@ -82,14 +81,6 @@ ABSTAIN_MS = 2 * ATTEMPT_MS
 NO, YES, BEHIND, AHEAD, UNSYNCED = range(5)
 
 # --- the steps of a move
-
-
-def replicas_needed(config: Config, current: Sequence[str], is_force_removed: NodePredicate) -> int:
-    """How many replicas of one site must respond before the partition can move to a new node."""
-    return max(
-        move_quorum(config, current, is_force_removed),
-        sources_needed(config, current, is_force_removed, ""),
-    )
 
 
 def next_step(

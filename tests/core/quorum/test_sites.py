@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.quorum import levels, sites
-from dynamo.core.safety.paxos import next_owners, next_step, replicas_needed
+from dynamo.core.safety.paxos import next_owners, next_step
 
 CONFIG = Config()
 NODES = {f"{site[0]}{i}": site for site in ("eu", "us", "ap") for i in range(1, 6)}
@@ -114,7 +114,8 @@ def test_with_one_site_the_rules_are_counts(n, r, w, removed):
         is_enough = len(some) >= sites.move_quorum(config, current, one.is_force_removed)
         assert sites.vote_quorum(config, one, current).is_met(some) == is_enough
         assert sites.confirm_quorum(config, one, current, after).is_met(some) == is_enough
-        is_enough = len(some) >= replicas_needed(config, current, one.is_force_removed)
+        sources = sites.sources_needed(config, current, one.is_force_removed, "")
+        is_enough = is_enough and len(some) >= sources
         assert sites.can_move(config, one, current, after, some) == is_enough
         peers = some - {"e1"}
         is_enough = len(peers) >= levels.sync_quorum_size(config, n) or peers == {*voters} - {"e1"}
