@@ -35,12 +35,14 @@ from dynamo.sim.clients.edits import run_flow
 from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.workload import ClientProfile, Lane, SimClient
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS
+from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import available
 
 pytestmark = pytest.mark.thorough
 
 SEEDS = int(os.environ.get("WEB_SESSION_SEEDS", "6"))
 NEVER_MS = 1 << 60
+DRAIN = simulation._drain
 
 
 @dataclass
@@ -77,6 +79,17 @@ class Site:
         monkeypatch.setattr(sessions, "new_id", lambda: next(ids))
         monkeypatch.setattr(WorldClock, "wall_ms", lambda clock: WALL_ORIGIN_MS + clock.now_ms())
         monkeypatch.setitem(actions.ACTIONS, "request", self.request)
+        self.running: list[SimClient] = []  # one entry for each request in progress
+        monkeypatch.setattr(simulation, "_drain", self.drain)
+
+    def drain(self, world: World, until_ms: int) -> None:
+        """Also wait for the requests, whose operations the oracle does not know."""
+        DRAIN(world, until_ms)
+        for _ in range(200):
+            if all(client.gone for client in self.running):
+                return
+            world.run_until(world.now_ms + 100)
+        self.faults.append("a request never finished")
 
     @staticmethod
     def open(client: SimClient, key: str | None) -> WebSession:
@@ -86,6 +99,7 @@ class Site:
         return WebSession(bucket, key, json, lambda data: 3_600)
 
     def request(self, client: SimClient) -> Lane:
+        self.running.append(client)
         with suppress(DynamoError, SessionEnded):
             if not self.logins or client.rng.random() < 0.2:
                 session, began_ms = self.open(client, None), client.world.now_ms
@@ -93,6 +107,7 @@ class Site:
                 self.logins.append(Login(session.key, began_ms, ["user"]))
             else:
                 yield from self.visit(client, client.rng.choice(self.logins[-12:]))
+        self.running.remove(client)
 
     def visit(self, client: SimClient, login: Login) -> Lane:
         session, world, data = self.open(client, login.key), client.world, {}
