@@ -7,10 +7,13 @@ each partition and the latest membership status of each node that any node has a
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
+import msgspec
+
 from dynamo.core.base.config import Config
+from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import (
     DISCARD,
@@ -123,11 +126,24 @@ class GlobalView:
         for partition, ownership in enumerate(node.cluster.table.ownerships):
             news |= self.table.adopt(partition, ownership)
         for name, desired in node.cluster.desired_statuses.items():
-            known = self.wishes.get(name)
-            if known is None or KINDS["w"].order(desired) > KINDS["w"].order(known):
-                self.wishes[name] = desired
-                news = True
+            news |= self._merge_status(name, desired)
         return news
+
+    def _merge_status(self, name: str, desired: DesiredStatus) -> bool:
+        known = self.wishes.get(name)
+        is_newer = known is None or KINDS["w"].order(desired) > KINDS["w"].order(known)
+        if is_newer:
+            self.wishes[name] = desired
+        return is_newer
+
+    def reload_statuses(self, disks: Iterable[Any]) -> None:
+        """Keep only the statuses on these disks, because a commit can be lost with its site."""
+        self.wishes.clear()
+        for disk in disks:
+            for key, value in disk.scan(RING, b"w/", b"w0"):
+                self._merge_status(
+                    key[2:].decode(), KINDS["w"].parse(msgspec.msgpack.decode(value))
+                )
 
     def status(self, name: str) -> int:
         """Return the latest membership status that any node knows for this node."""

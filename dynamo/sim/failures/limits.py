@@ -95,6 +95,8 @@ class LossLimits:
                 world.oracle.note_unsent(write)
                 world.mark("write lost with its site")
         self._lost.update(dict.fromkeys(network.in_site(site, world.hosts)))
+        remaining = [x for x in world.hosts.values() if network.site_of(x.name) != site]
+        world.census.reload_statuses(host.disk for host in remaining if not host.forsaken)
         return True
 
     def may_corrupt(self, name: str, storage_key: bytes) -> bool:
