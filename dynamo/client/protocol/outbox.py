@@ -54,7 +54,7 @@ class Outbox:
                     frames.append((node.address, batch))
                     batch, size = [], 0
                 message = item.message(now_ms, version, timeout_ms_max)
-                if type(message) is Ring and not message.site:
+                if self._site and type(message) is Ring and not message.site:
                     message = replace(message, site=self._site)
                 batch.append(message)
                 self.sent += 1

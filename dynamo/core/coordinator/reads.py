@@ -177,14 +177,13 @@ class Reads:
         """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
         storage_key = ring.storage_key(key, self._table.partitions)
-        partition = partition_of_storage_key(storage_key)
-        ownership = self._table.ownerships[partition]
-        local = self._routing.local(partition)
         if flags & DIRECT:
             if not forwarded and self._serving.serve_direct_read(client, request, storage_key):
                 return
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
+        partition = partition_of_storage_key(storage_key)
+        ownership, local = self._table.ownerships[partition], self._routing.local(partition)
         owners = local.readers
         op = GetOperation(
             client, request.req, key, storage_key, ownership, owners, deadline_ms, flags, 0

@@ -144,7 +144,7 @@ class Serving:
         partition = partition_of_storage_key(storage_key)
         ownership, replica = self._table.ownerships[partition], self._replica
         local = self._table.local(partition)
-        if self._me not in local.readers or request.pr or request.sites:
+        if self._me not in local.readers or local.refusal or request.pr or request.sites:
             return False
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):

@@ -119,6 +119,8 @@ def test_a_site_refuses_clients_until_it_is_filled_but_not_during_later_changes(
     commit(hand, "n1")
     table = hand.nodes["u1"].table
     hand.until(lambda: all(len(x.readers) > 3 for x in table.ownerships))
+    replica = next(name for name in table.owners(hand.partition()) if name[0] == "u")
+    assert hand.get(replica, flags=m.SLOPPY | m.DIRECT, ms=1).code == m.NOT_READY
     assert hand.ring("u1", "us").code == hand.get("u1").code == m.NOT_READY
     hand.finish()
     hand.stage_replicas(4, "us")
