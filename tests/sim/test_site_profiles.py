@@ -43,6 +43,20 @@ def test_seeds_are_clean_and_reach_the_states_of_their_profile(
     assert [state for state in states if not marks[state]] == []
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(10263, id="a commit is lost with its site"),
+        pytest.param(20268, id="a node has not heard that its site was removed"),
+    ],
+)
+def test_the_checkers_allow_for_a_destroyed_site(seed: int) -> None:
+    report = run(PROFILES["sites"](seed), tracing=False)
+    assert report.marks["committed: destroy"]
+    assert not report.violations, report.story()
+
+
 @pytest.mark.parametrize(
     ("written", "read", "is_stale"),
     [

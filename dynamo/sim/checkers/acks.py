@@ -22,6 +22,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
+from dynamo.core.quorum.sites import NodePredicate
 from dynamo.core.values import dvv
 from dynamo.core.values.context import peek
 from dynamo.sim.checkers.disks import DotChecker, clock_of
@@ -65,12 +66,14 @@ class AckChecker:
             self._world.oracle.accuse("I23", write.key, f"{write} counts as overwritten, but {why}")
         return others
 
-    def _needed(self, put: m.Put, table: ring.OwnershipTable) -> dict[str, int]:
+    def _needed(
+        self, put: m.Put, table: ring.OwnershipTable, forced: NodePredicate | None = None
+    ) -> dict[str, int]:
         """Return how many disks must hold a put in each site, given the replicas in `table`."""
         world, asked, needed = self._world, put.w, {}
         replicas = table.owners(ring.partition_of(put.key, world.config.partitions))
         for site, owners in Counter(map(world.network.site_of, replicas)).items():
-            if all(map(world.census.forced, world.network.in_site(site, replicas))):
+            if all(map(forced or world.census.forced, world.network.in_site(site, replicas))):
                 continue
             w = asked if asked > 0 else world.config.w or quorum(owners)
             needed[site] = {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
@@ -88,6 +91,10 @@ class AckChecker:
         if put.flags & m.SLOPPY:  # with fallback nodes, a coordinator may not learn of a new N
             nodes = [world.hosts[name].node for name in message.acked if name in world.hosts]
             views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
+        if not any(site in view for view in views) and world.census.forced(node):
+            removed = world.hosts[node].node  # it has not heard that its whole site was removed
+            if removed is not None:
+                views = [self._needed(put, removed.table, removed.cluster.is_force_removed)]
         sites = dict.fromkeys(at for view in views for at in view)
         needed = {at: w for at in sites if (w := min(view.get(at, 0) for view in views))}
         if site in needed and world.network.sites and not message.overwritten:
