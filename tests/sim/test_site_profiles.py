@@ -49,11 +49,13 @@ def test_seeds_are_clean_and_reach_the_states_of_their_profile(
     [
         pytest.param(10263, id="a commit is lost with its site"),
         pytest.param(20268, id="a node has not heard that its site was removed"),
+        pytest.param(20438, id="the only live node of the site is leaving"),
+        pytest.param(30123, id="a node joins the site and blocks its removal"),
+        pytest.param(20467, id="a removal needs force only after N is lowered"),
     ],
 )
-def test_the_checkers_allow_for_a_destroyed_site(seed: int) -> None:
+def test_the_checkers_allow_for_lost_sites_and_nodes(seed: int) -> None:
     report = run(PROFILES["sites"](seed), tracing=False)
-    assert report.marks["committed: destroy"]
     assert not report.violations, report.story()
 
 

@@ -42,6 +42,7 @@ from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame, across
 
 TIMEOUT_MS = 600
+UNBLOCK_ROUNDS, UNBLOCK_MS = 6, 2_000
 RETRY_MS = 150
 GIVE_UP_MS = 8_000
 DOWN_MS = 300  # until a machine is replaced
@@ -100,6 +101,8 @@ class Operator:
         verb, names, weight = self._step.verb, self._step.names, self._step.weight
         if verb == "abort":
             return [("abort", {"task": self._abort})]
+        if verb == "clear":
+            return [("clear", {})]
         site = {"site": self._step.site} if self._step.site else {}
         stages: list[dict[str, Any]]
         if verb == "destroy":
@@ -152,7 +155,7 @@ class Operator:
             return
         verb, _ = self._todo.pop(0)
         if verb == "clear":
-            self._due_ms = now_ms + TIMEOUT_MS
+            self._due_ms = NEVER_MS if self._step.verb == "clear" else now_ms + TIMEOUT_MS
             return
         if verb == "plan":
             self._todo[0] = ("commit", {"plan": response["plan"]})
@@ -256,6 +259,29 @@ class StepRunner:
         """After the faults end, remove the lost nodes that the ring still waits for."""
         self._force_out()
         self._force_out()  # a removal that was still being committed may need force too
+        if self._world.network.sites:
+            self._unblock_sites()
+
+    def _unblock_sites(self) -> None:
+        """Follow the ring's advice if a removal was refused, or needs force after later moves."""
+        world, census = self._world, self._world.census
+        for _ in range(UNBLOCK_ROUNDS):
+            if not any(world.hosts[x].forsaken and not census.forced(x) for x in census.owners):
+                return
+            world.run_until(world.now_ms + UNBLOCK_MS)
+            if not any(self._blocks_ring(x, host.forsaken) for x, host in world.hosts.items()):
+                continue
+            self._run(Step(world.now_ms, "clear", ()))
+            members = [name for name in self._members() if not world.hosts[name].forsaken]
+            for site in dict.fromkeys(map(world.network.site_of, census.owners)):
+                if not world.network.in_site(site, members):
+                    self._run(Step(world.now_ms, "replicas", (), weight=0, site=site))
+            self._force_out()
+
+    def _run(self, step: Step) -> None:
+        self._begin(step)
+        self._await_operators()
+        self._world.run_until(self._world.now_ms + UNBLOCK_MS)  # until all nodes have heard
 
     def _force_out(self) -> None:
         world = self._world
