@@ -49,7 +49,7 @@ class Ring(ChangeableCluster, Clock):
 
     def __init__(
         self,
-        nodes: int | None = None,
+        nodes: int = 3,
         *,
         sites: Mapping[str, int] | None = None,
         rtt: Seconds = 0.04,
@@ -59,7 +59,7 @@ class Ring(ChangeableCluster, Clock):
     ) -> None:
         """Create a ring. Raises ConfigurationError for invalid arguments.
 
-        `nodes` defaults to 3. `sites` instead gives the number of nodes in each site, and `rtt` is
+        Instead of `nodes`, `sites` can give the number of nodes in each site, and `rtt` is
         the round-trip time between sites. `faults` is "none", "mild", "storm" or a list of fault
         kinds. `node_options` are node settings.
         """

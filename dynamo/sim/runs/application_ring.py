@@ -137,7 +137,7 @@ def _layout(nodes: int | None, sites: Mapping[str, int] | None, first: str) -> d
         places = [check_site_name(site) for site, count in sites.items() for _ in range(count)]
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
-    if nodes not in (None, len(places)):
+    if nodes not in (None, 3, len(places)):  # 3 is the default
         raise ConfigurationError(f"nodes={nodes!r} differs from the {len(places)} nodes in sites")
     return {f"n{number}": site for number, site in enumerate(places, 1)}
 
