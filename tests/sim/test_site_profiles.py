@@ -52,9 +52,10 @@ def test_seeds_are_clean_and_reach_the_states_of_their_profile(
         pytest.param(20438, id="the only live node of the site is leaving"),
         pytest.param(30123, id="a node joins the site and blocks its removal"),
         pytest.param(20467, id="a removal needs force only after N is lowered"),
+        pytest.param(40432, id="a client without a site cannot reach the retiring site"),
     ],
 )
-def test_the_checkers_allow_for_lost_sites_and_nodes(seed: int) -> None:
+def test_seed_with_a_lost_or_retiring_site_is_clean(seed: int) -> None:
     report = run(PROFILES["sites"](seed), tracing=False)
     assert not report.violations, report.story()
 

@@ -89,15 +89,22 @@ class RoutingTable:
 
     def last_resort(self, partition: int, asked: list[NodeState]) -> NodeState:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
-        for node in self.nodes:
+        nodes = self._nodes_near(partition) if len(self.sites) > 1 else self.nodes
+        for node in nodes:
             if not node.avoided and node not in asked:
                 return node
-        candidates = [node for node in (*self.owners[partition], *self.nodes) if node.address]
+        candidates = [node for node in (*self.owners[partition], *nodes) if node.address]
         return min(candidates, key=lambda node: (node.avoided, asked.count(node), node.blocked_ms))
 
     def is_remote(self, name: str) -> bool:
         """Whether a request for this node must be relayed, because it may be in another site."""
         return len(self.sites) > 1 and name not in self.by_name
+
+    def _nodes_near(self, partition: int) -> tuple[NodeState, ...]:
+        """The nodes in a partition's site. While the oldest site retires, two sites are listed."""
+        primary = self.owners[partition][0].name
+        names = [name for site in self.sites if primary in site.nodes for name in site.nodes]
+        return tuple([node for node in self.nodes if node.name in names]) or self.nodes
 
     def pinned(self, name: str, nodes: dict[str, NodeState]) -> NodeState:
         """The one node that may be asked, by its name or its address."""
