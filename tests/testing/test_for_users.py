@@ -345,7 +345,7 @@ def test_nothing_acknowledged_in_a_storm_is_missing_after_it(seed: int) -> None:
         ({"sites": {f"s{number}": 1 for number in range(17)}}, "sites must map"),
         ({"sites": {"eu": 3, "us": 0}}, "nodes must be 1 to 20, not 0"),
         ({"sites": {"eu": 3, "u s": 3}}, "a site name must have"),
-        ({"sites": {"eu": 3, "us": 3}, "nodes": 3}, "nodes=3 differs from the 6 nodes in sites"),
+        ({"sites": {"eu": 3, "us": 3}, "nodes": 4}, "nodes=4 differs from the 6 nodes in sites"),
         ({"sites": {"eu": 3}, "first_site": "us"}, "first_site must be 'eu'"),
         ({"sites": {"eu": 3, "us": 3}, "rtt": 40}, "rtt must be 0 to 0.8 seconds, not 40"),
     ],
