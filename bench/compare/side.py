@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 from time import thread_time
@@ -47,6 +48,23 @@ async def measure_ring(
                 send({f"{op} {name}": phases[op][name] for op in phases for name in METRICS})
 
 
+def measure_calls(nodes: int, durability: str, size: int, seconds: float) -> None:
+    """Measure one ring without authentication, and one with it."""
+    from bench.common.deployed import deployed
+    from bench.compare.calls import SingleCalls
+
+    with ExitStack() as stack:
+        callers = {}
+        for prefix, secure in (("", False), ("authenticated ", True)):
+            ring = stack.enter_context(deployed(nodes, durability, secure))
+            kv = stack.enter_context(dynamo.connect(ring.url, timeout=10))
+            callers[prefix] = SingleCalls(kv, size)
+        send(dynamo.__file__)
+        for _ in sys.stdin:
+            metrics = {prefix: calls.measure(seconds / 2) for prefix, calls in callers.items()}
+            send({p + name: value for p in metrics for name, value in metrics[p].items()})
+
+
 def measure_components(only: str, seconds: float) -> None:
     from bench.micro.components import all_cases, on_disk, timed
 
@@ -63,5 +81,7 @@ if __name__ == "__main__":
     if given["what"] == "ring":
         names = ("nodes", "durability", "in_flight", "size", "seconds")
         asyncio.run(measure_ring(*(given[name] for name in names)))
+    elif given["what"] == "calls":
+        measure_calls(*(given[name] for name in ("nodes", "durability", "size", "seconds")))
     else:
         measure_components(given["only"], given["seconds"])

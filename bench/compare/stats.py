@@ -33,7 +33,7 @@ def paired(
     rng = random.Random(seed)
     drawn = sorted(median(rng.choices(logs, k=len(logs))) for _ in range(ROUNDS))
     test = _result(median(logs), drawn, _sign_flips(logs, rng), 2 ** len(logs), alpha)
-    return test | {"pairs": len(logs)}
+    return test | {"pairs": len(logs), "range": [round(math.exp(f(logs)), 4) for f in (min, max)]}
 
 
 def unpaired(
@@ -96,6 +96,14 @@ def _sign_flips(values: Sequence[float], rng: random.Random) -> float:
         for _ in range(ROUNDS)
     )
     return (hits + 1) / (ROUNDS + 1)
+
+
+def ratio_and_range(test: dict[str, Any]) -> str:
+    """Format the median ratio, with the lowest and highest of the pairs if there are several."""
+    span = (
+        " ({:.2f}-{:.2f})".format(*test["range"]) if test["pairs"] > 1 and "range" in test else ""
+    )
+    return f"{test['ratio']:.2f}{span}"
 
 
 def sentence(test: dict[str, Any], higher_is_better: bool, relevant: float) -> str:

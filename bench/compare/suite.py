@@ -61,6 +61,7 @@ def run(config: Config, progress: Progress) -> Json:
             samples = alternate(a, b, config.pairs, progress)
         about += " slowed by {plant:.1%}" * bool(config.plant) + "; {pairs} pairs of {seconds:g} s"
         about += "; {durability}, {in_flight} in flight, {size} B" * (config.what == "ring")
+        about += "; {nodes} nodes, {durability}, single calls, {size} B" * (config.what == "calls")
     tests = evaluate(*samples, relevant=config.relevant, paired=kinds[0] == "checkout")
     return document("compare", config, about=about.format(**vars(config)), **tests)
 
@@ -168,8 +169,15 @@ def evaluate(a: Samples, b: Samples, *, relevant: float, paired: bool) -> Json:
 
 def report(result: Json) -> Report:
     rows = [
-        [row["name"], digits(row["a"]), digits(row["b"]), row["verdict"], f"{row['p']:.4f}"]
+        [
+            row["name"],
+            digits(row["a"]),
+            digits(row["b"]),
+            stats.ratio_and_range(row),
+            row["verdict"],
+            f"{row['p']:.4f}",
+        ]
         for row in result["figures"]
     ]
-    table = Table(["metric", "A", "B", "change", "p"], rows)
+    table = Table(["metric", "A", "B", "B / A (range)", "change", "p"], rows)
     return compose(result, [(not result["worse"], result["sentence"])], [table])

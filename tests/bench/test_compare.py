@@ -14,7 +14,9 @@ from typing import Any
 
 import pytest
 
+import dynamo
 from bench import __main__ as command
+from bench.common.deployed import deployed
 from bench.common.machine import ROOT
 from bench.compare import slowdown, stats
 from bench.compare.suite import alternate, evaluate
@@ -182,3 +184,29 @@ def test_a_checkout_compared_with_itself_shows_no_regression(
     words = ["compare", here, here, "--what", "micro", "--pairs", "10", "--seconds", "0.3"]
     assert command.main(words) == command.OK
     assert "B is worse" not in capsys.readouterr().out
+
+
+def test_a_ratio_is_shown_with_the_range_of_its_pairs() -> None:
+    assert stats.ratio_and_range(stats.paired([2, 2, 4], [1, 3, 3])) == "0.75 (0.50-1.50)"
+    assert stats.ratio_and_range(stats.paired([2], [1])) == "0.50"
+
+
+@pytest.mark.net
+def test_single_calls_are_compared_with_and_without_authentication(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    words = "--what calls --nodes 1 --pairs 2 --seconds 0.2 --json"
+    assert command.main(["compare", str(ROOT), str(ROOT), *words.split()]) == command.OK
+    rows = {row["name"]: row for row in json.loads(capsys.readouterr().out)["figures"]}
+    assert rows.keys() >= {"get p50_ms", "put p99_ms", "authenticated get p50_ms"}
+    assert all(row["range"][0] <= row["ratio"] <= row["range"][1] for row in rows.values())
+
+
+@pytest.mark.net
+def test_a_secure_ring_rejects_a_client_without_its_access_key() -> None:
+    with deployed(1, "memory", secure=True) as ring:
+        with dynamo.connect(ring.url) as kv:
+            kv.put("k", 1)
+            assert kv.get("k") == 1
+        with pytest.raises(dynamo.DynamoError), dynamo.connect(ring.url.partition("?")[0]) as kv:
+            kv.get("k")

@@ -1,0 +1,49 @@
+"""Starts a ring as an operator does, with `dynamo config init` and `dynamo node start`.
+
+Unlike `dynamo.local`, it has the production settings and can require authentication. It uses only
+the command line, so `compare` can start other releases with it.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from bench.peers.servers import HOST, PeerFailed, ports, servers
+
+DYNAMO = (sys.executable, "-m", "dynamo")
+CLIENT_PORT, PEER_PORT = 7001, 7101  # the first ports that `config init` assigns
+
+
+class DeployedRing(NamedTuple):
+    url: str  # includes the access key, if there is one
+    pids: list[int]
+
+
+@contextmanager
+def deployed(nodes: int, durability: str, secure: bool) -> Iterator[DeployedRing]:
+    """Run a healthy, empty ring on loopback."""
+    defaults = [first + number for first in (CLIENT_PORT, PEER_PORT) for number in range(nodes)]
+    free = ports(len(defaults))
+    with servers("dynamo") as group:
+        options = ["--nodes", str(nodes), "--durability", durability, *["--secure"] * secure]
+        _run("config", "init", str(group.folder), *options)
+        for file in sorted(group.folder.glob("*.toml")):
+            text = file.read_text("utf-8")
+            for default, port in zip(defaults, free, strict=True):
+                text = text.replace(f"{HOST}:{default}", f"{HOST}:{port}")
+            file.write_text(text, "utf-8")
+            group.launch(file.stem, [*DYNAMO, "node", "start", "-c", str(file)])
+        url = "dynamo://" + ",".join(f"{HOST}:{port}" for port in free[:nodes])
+        url += f"?key={group.folder}/admin.key" * secure
+        _run("health", "--wait", "60s", "--url", url)
+        yield DeployedRing(url, group.pids)
+
+
+def _run(*words: str) -> None:
+    process = subprocess.run([*DYNAMO, *words], capture_output=True, text=True)
+    if process.returncode:
+        raise PeerFailed(f"dynamo {words[0]} failed: {(process.stderr or process.stdout).strip()}")
