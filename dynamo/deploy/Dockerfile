@@ -2,18 +2,23 @@
 #
 #     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
 
-FROM python:3.13-slim AS build
+# The first stage compiles the package. Only its virtual environment reaches the image.
+FROM python:3.14-slim AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
 WORKDIR /src
-COPY pyproject.toml README.md ./
+COPY pyproject.toml setup.cfg README.md ./
 COPY dynamo dynamo
-RUN python -m venv /opt/dynamo && /opt/dynamo/bin/pip install --no-cache-dir ".[metrics]"
+RUN python -m venv /opt/dynamo \
+    && DYNAMO_COMPILED=1 /opt/dynamo/bin/pip install --no-cache-dir ".[metrics]"
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 RUN groupadd --gid 10001 dynamo \
     && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/dynamo dynamo \
     && install -d -o 10001 -g 10001 -m 700 /var/lib/dynamo /etc/dynamo
 COPY --from=build /opt/dynamo /opt/dynamo
 ENV PATH=/opt/dynamo/bin:$PATH
+# Fail the build unless the compiled modules load.
+RUN dynamo version | grep -e -compiled
 # A subdirectory of the volume, because `dynamo restore` replaces it by renaming.
 ENV DYNAMO_NODE_DATA_DIR=/var/lib/dynamo/data
 ENV DYNAMO_NODE_METRICS=127.0.0.1:7201
