@@ -13,13 +13,15 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from bench.peers.servers import HOST, PeerFailed, ports, servers
+from dynamo.embedded.processes import _environment
 
-DYNAMO = (sys.executable, "-m", "dynamo")
+DYNAMO = (sys.executable, "-P", "-m", "dynamo")
 CLIENT_PORT, PEER_PORT = 7001, 7101  # the first ports that `config init` assigns
 
 
 class DeployedRing(NamedTuple):
-    url: str  # includes the access key, if there is one
+    url: str
+    key: str  # the file of the access key, or "" without authentication
     pids: list[int]
 
 
@@ -36,14 +38,15 @@ def deployed(nodes: int, durability: str, secure: bool) -> Iterator[DeployedRing
             for default, port in zip(defaults, free, strict=True):
                 text = text.replace(f"{HOST}:{default}", f"{HOST}:{port}")
             file.write_text(text, "utf-8")
-            group.launch(file.stem, [*DYNAMO, "node", "start", "-c", str(file)])
+            group.launch(file.stem, [*DYNAMO, "node", "start", "-c", str(file)], _environment())
         url = "dynamo://" + ",".join(f"{HOST}:{port}" for port in free[:nodes])
-        url += f"?key={group.folder}/admin.key" * secure
-        _run("health", "--wait", "60s", "--url", url)
-        yield DeployedRing(url, group.pids)
+        key = str(group.folder / "admin.key") if secure else ""
+        _run("health", "--wait", "60s", "--url", url, key=key)
+        yield DeployedRing(url, key, group.pids)
 
 
-def _run(*words: str) -> None:
-    process = subprocess.run([*DYNAMO, *words], capture_output=True, text=True)
+def _run(*words: str, key: str = "") -> None:
+    environment = _environment() | {"DYNAMO_KEY": key}
+    process = subprocess.run([*DYNAMO, *words], env=environment, capture_output=True, text=True)
     if process.returncode:
         raise PeerFailed(f"dynamo {words[0]} failed: {(process.stderr or process.stdout).strip()}")

@@ -52,15 +52,20 @@ class Usage(NamedTuple):
     wall: float
     client: float  # this process
     workers: float
-    servers: float  # all other child processes, including those that have exited
+    servers: float  # by default all other child processes, including those that have exited
     machine: float
 
     @classmethod
-    def now(cls, workers: Collection[int] = ()) -> Usage:
+    def now(
+        cls, workers: Collection[int] = (), server_pids: Collection[int] | None = None
+    ) -> Usage:
         ticks = list(map(int, Path("/proc/stat").read_text().split()[1:9]))
         busy = (sum(ticks) - ticks[3] - ticks[4]) / TICKS_PER_SECOND  # without idle and iowait
-        servers = sum(cpu_seconds(pid) for pid in descendants(os.getpid()) if pid not in workers)
-        servers += sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        if server_pids is None:
+            servers = sum(map(cpu_seconds, {*descendants(os.getpid())} - {*workers}))
+            servers += sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        else:
+            servers = sum(map(cpu_seconds, server_pids))
         return cls(
             time.monotonic(), time.process_time(), sum(map(cpu_seconds, workers)), servers, busy
         )

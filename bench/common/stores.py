@@ -9,6 +9,7 @@ from pkgutil import resolve_name
 from typing import Protocol
 
 import dynamo
+from bench.common.deployed import deployed
 from bench.common.monitor import pids_of
 from dynamo.bench.engine.drivers import DynamoDriver, Spec
 from dynamo.bench.results.summary import Json
@@ -16,6 +17,7 @@ from dynamo.embedded.ring import Ring
 
 STORES = {
     "dynamo": "bench.common.stores:Dynamo",
+    "dynamo-auth": "bench.common.stores:AuthenticatedDynamo",
     "etcd": "bench.peers.etcd:Etcd",
     "redis": "bench.peers.redis:Redis",
     "nats": "bench.peers.nats:Nats",
@@ -57,11 +59,21 @@ def store(name: str) -> StoreLauncher:
 
 
 class Dynamo:
+    """A ring from `dynamo.local`, or with the option `production` from configuration files."""
+
+    secure = False
+
     def missing(self) -> str:
         return ""
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: Json) -> Iterator[RunningStore]:
+        if self.secure or options.get("production"):
+            with deployed(nodes, durability, self.secure) as (url, key, pids):
+                timeout = options["timeout_s"]
+                spec = DynamoDriver.spec(url=url, key=key, bucket="default", timeout=timeout)
+                yield RunningStore(spec, guarantee(nodes, durability, {}), {"r": 1}, pids)
+            return
         levels = {name: options[name] for name in ("r", "w") if options.get(name)}
         knobs = options.get("knobs", {})
         client = levels | {"bucket": "default", "key": "", "timeout": options["timeout_s"]}
@@ -70,6 +82,12 @@ class Dynamo:
             yield RunningStore(
                 spec, guarantee(nodes, durability, knobs | levels), {"r": 1}, pids_of(ring), ring
             )
+
+
+class AuthenticatedDynamo(Dynamo):
+    """A ring whose client and peer connections are authenticated and encrypted with CURVE."""
+
+    secure = True
 
 
 def guarantee(nodes: int, durability: str, settings: Json) -> str:

@@ -57,7 +57,7 @@ def measure_calls(nodes: int, durability: str, size: int, seconds: float) -> Non
         callers = {}
         for prefix, secure in (("", False), ("authenticated ", True)):
             ring = stack.enter_context(deployed(nodes, durability, secure))
-            kv = stack.enter_context(dynamo.connect(ring.url, timeout=10))
+            kv = stack.enter_context(dynamo.connect(ring.url, key=ring.key, timeout=10))
             callers[prefix] = SingleCalls(kv, size)
         send(dynamo.__file__)
         for _ in sys.stdin:

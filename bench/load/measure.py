@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 
 import dynamo
@@ -18,7 +18,7 @@ from dynamo.bench.engine.drivers import Fields, Spec, StoreDriver
 from dynamo.bench.engine.executor import Executor
 from dynamo.bench.engine.history import History
 from dynamo.bench.engine.loops import LoadLoop, run_interruptible
-from dynamo.bench.engine.pool import Progress, workers
+from dynamo.bench.engine.pool import Progress, WorkerPool, workers
 from dynamo.bench.engine.worker import LoadSettings
 from dynamo.bench.results.summary import Json, summarize
 from dynamo.bench.workloads.definition import Workload
@@ -40,6 +40,7 @@ class Setup(LoadSettings):
     repeats: int = 3
     faults: str = ""
     pinned: bool = False
+    production: bool = False  # see `stores.Dynamo`
     knobs: Json = field(default_factory=dict)
 
     def closed(self, in_flight: int) -> Setup:
@@ -106,28 +107,36 @@ class Trial:
     def _spec(self, workload: Workload) -> Spec:
         return self.running.spec | ({"groups": workload.groups} if workload.groups else {})
 
-    def measure(self, setup: Setup, workload: Workload, load: bool = True) -> Json:
-        ring, measured = self.running.ring, {}
+    def workers(self, setup: Setup, workload: Workload) -> AbstractContextManager[WorkerPool]:
+        ring = self.running.ring
         spec = self._spec(workload) | (self.running.any_replica if workload.any_replica else {})
         vias = [{"via": str(a)} for a in addresses_of(ring).values()] if setup.pinned else [{}]
         specs = [spec | vias[number % len(vias)] for number in range(setup.processes)]
-        level = f"{setup.rate:,.0f} ops/s" if setup.rate else f"{setup.in_flight} in flight"
-        with (
-            workers(specs, workload, setup.seed, self.history, self.progress) as pool,
-            ExitStack() as stack,
-        ):
+        return workers(specs, workload, setup.seed, self.history, self.progress)
+
+    def measure(self, setup: Setup, workload: Workload, load: bool = True) -> Json:
+        """Measure once, with new workers."""
+        with self.workers(setup, workload) as pool:
             if load:
                 pool.load()
+            return self.run(pool, setup)
+
+    def run(self, pool: WorkerPool, setup: Setup) -> Json:
+        ring, workload, measured = self.running.ring, pool.workload, {}
+        # Faults replace the processes of a ring. Other stores may run beside idle ones.
+        servers = self.running.pids if ring is None else None
+        level = f"{setup.rate:,.0f} ops/s" if setup.rate else f"{setup.in_flight} in flight"
+        with ExitStack() as stack:
             start, pids = pool.start(setup), [process.pid for process in pool.processes]
             if ring is not None:
                 measured["nodes"] = stack.enter_context(monitoring(ring, start))
                 if steps := timeline.parse(setup.faults, ring.nodes, setup.seconds):
                     stack.enter_context(timeline.Timeline(ring, steps, start, measured))
             pool.wait(start, f"Running {workload.name}, {level}")
-            before = Usage.now(pids)
+            before = Usage.now(pids, servers)
             pool.wait(start + setup.seconds, f"Running {workload.name}, {level}")
-            used = Usage.now(pids).since(before)
-            measured |= summarize(pool, start, setup, True, self.noop_ops_s)
+            used = Usage.now(pids, servers).since(before)
+            measured |= summarize(pool, start, setup, True, self.noop_ops_s, ring is not None)
         scale = 1e6 / max(1.0, measured["ops"]["all"]["ops_s"] * setup.seconds)
         measured["cpu"] = {
             "us_per_op": round((used.servers + used.workers) * scale, 1),

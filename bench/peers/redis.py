@@ -66,7 +66,10 @@ class NotReplicated(Exception):
 
 
 class Pipeline:
-    """A pipelined connection. With `replicated`, each batch of commands shares one WAIT."""
+    """A pipelined connection. With `replicated`, each batch of commands shares one WAIT.
+
+    WAIT blocks the connection, so a batch stays open until the previous WAIT has returned.
+    """
 
     def __init__(self, replicated: bool, timeout_s: float) -> None:
         import hiredis
@@ -76,6 +79,7 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._wait = self._pack(("WAIT", 1, int(timeout_s * 1_000))) if replicated else b""
         self._turn: list[asyncio.Future[Any]] = []
+        self._blocked = False
         # For each expected response: its callers, and whether they also await a WAIT.
         self._waiting: deque[tuple[list[asyncio.Future[Any]], bool]] = deque()
         self.connection = Connection(self._on_data, self._on_lost)
@@ -84,7 +88,7 @@ class Pipeline:
         caller: asyncio.Future[Any] = self._loop.create_future()
         self._waiting.append(([caller], bool(self._wait)))
         if self._wait:
-            if not self._turn:
+            if not self._turn and not self._blocked:
                 self._loop.call_soon(self._end_turn)
             self._turn.append(caller)
         self.connection.send(self._pack(command))
@@ -92,7 +96,7 @@ class Pipeline:
 
     def _end_turn(self) -> None:
         self._waiting.append((self._turn, False))
-        self._turn = []
+        self._turn, self._blocked = [], True
         self.connection.send(self._wait)
         self.connection.flush()
 
@@ -102,6 +106,10 @@ class Pipeline:
             callers, more = self._waiting.popleft()
             if more and not isinstance(reply, Exception):
                 continue
+            if self._wait and not more:
+                self._blocked = False
+                if self._turn:
+                    self._loop.call_soon(self._end_turn)
             if self._wait and reply == 0:
                 reply = NotReplicated("no replica confirmed the write in time")
             for caller in callers:

@@ -65,13 +65,16 @@ class Servers:
     def pids(self) -> list[int]:
         return [popen.pid for popen in self._popens]
 
-    def launch(self, name: str, command: Sequence[str]) -> None:
+    def launch(
+        self, name: str, command: Sequence[str], environment: dict[str, str] | None = None
+    ) -> None:
         """Start a server, with its output in a log file."""
         with open(self.folder / f"{name}.log", "wb") as log:
             self._popens.append(
                 subprocess.Popen(
                     command,
                     cwd=self.folder,
+                    env=environment,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=subprocess.STDOUT,

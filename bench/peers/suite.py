@@ -1,24 +1,28 @@
 """`peers`: the same closed-loop load and data check on dynamo and on other stores.
 
-The stores alternate within each repeat, and ratios are taken per repeat, so that drift in the
-machine's speed affects them equally.
+All stores run at once, and are loaded in turn. Ratios are taken per round, so that drift in the
+machine's speed affects the stores equally.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from itertools import groupby, product
 from typing import NamedTuple
 
 from bench.common.stores import STORES, store
 from bench.compare import stats
-from bench.load.measure import Setup, noop_rate, started
+from bench.load.measure import Setup, Trial, noop_rate, started
 from bench.peers.servers import PeerFailed, versions
+from dynamo import sources
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results import report as reports
 from dynamo.bench.results.document import document
 from dynamo.bench.results.report import Report, Table
 from dynamo.bench.results.summary import Json, combine, failed_of
+from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.files import load
 
 CHECKED_KEYS = 5_000
@@ -26,6 +30,7 @@ CHECKED_KEYS = 5_000
 LABELS = {
     "fsync": {
         "dynamo": "dynamo fsync",
+        "dynamo-auth": "dynamo fsync, authenticated",
         "etcd": "etcd fsync",
         "redis": "Redis WAIT 1, always",
         "nats": "NATS KV x3, sync always",
@@ -34,12 +39,15 @@ LABELS = {
     },
     "interval": {
         "dynamo": "dynamo interval",
+        "dynamo-auth": "dynamo interval, authenticated",
         "redis": "Redis WAIT 1, everysec",
         "nats": "NATS KV x3, default",
         "rocksdb": "RocksDB local, no sync",
         "lmdb": "LMDB local, no sync",
     },
 }
+# The field of a cell that holds the ratio of each variant of dynamo to the cell's store.
+RATIOS = {"dynamo": "ratio", "dynamo-auth": "ratio_authenticated"}
 EMBEDDED = ("rocksdb", "lmdb")  # their calls block, so only one can be in flight
 
 
@@ -69,6 +77,9 @@ class Candidate(NamedTuple):
         return LABELS[self.durability][self.name]
 
 
+Rounds = dict[Candidate, list[Json]]  # each store's measurements of one workload and concurrency
+
+
 def candidates(config: Config) -> tuple[list[Candidate], list[str]]:
     """Return the stores to measure, and installation instructions for the missing ones."""
     missing = {name: store(name).missing() for name in config.stores or STORES}
@@ -82,39 +93,35 @@ def run(config: Config, progress: Progress) -> Json:
     if special := [each.name for each in loads if each.adds or each.groups]:
         raise ValueError(f"workload {special[0]} needs merges or groups, which only dynamo has")
     present, missing = candidates(config)
-    noop, stores = noop_rate(loads[0]), {}
-    runs: dict[tuple[str, int], dict[Candidate, list[Json]]] = defaultdict(
-        lambda: defaultdict(list)
-    )
-    checks: dict[str, list[Json]] = defaultdict(list)
-    shared = {
-        n: getattr(config, n) for n in ("seconds", "warm_up_s", "processes", "timeout_s", "log")
-    }
-    for turn in range(config.repeats):
-        for candidate in reversed(present) if turn % 2 else present:
-            (name, durability), label = candidate, candidate.label
-            setup = Setup(store=name, durability=durability, seed=config.seed + turn, **shared)
-            try:
-                with started(
-                    setup, noop, f"{turn + 1}/{config.repeats} {label}", progress
-                ) as trial:
-                    for workload in (
-                        w for w in loads if trial.running.any_replica or not w.any_replica
-                    ):
-                        for i, count in enumerate((1,) if name in EMBEDDED else config.in_flight):
-                            measured = trial.measure(setup.closed(count), workload, load=i == 0)
-                            runs[workload.name, count][candidate].append(measured)
-                    checks[label].append(trial.check(loads[0], CHECKED_KEYS))
-                stores[label] = {"name": name, "label": label, "promise": trial.running.guarantee}
-            except PeerFailed as error:
-                missing.append(f"{label}: {error}")
-    cells = [_cell(*key, candidate, runs[key]) for key in sorted(runs) for candidate in runs[key]]
+    shared = ("seconds", "warm_up_s", "processes", "seed", "timeout_s", "log")
+    setup = Setup(production=True, **{name: getattr(config, name) for name in shared})
+    noop, stores, checks = noop_rate(loads[0]), {}, {}
+    runs: dict[tuple[str, int], Rounds] = {}
+    for _, group in groupby(present, lambda candidate: candidate.durability):
+        with ExitStack() as stack:
+            trials = {}
+            for candidate in group:
+                own = replace(setup, store=candidate.name, durability=candidate.durability)
+                try:
+                    trial = stack.enter_context(started(own, noop, candidate.label, progress))
+                    trials[candidate] = trial
+                except PeerFailed as error:
+                    missing.append(f"{candidate.label}: {error}")
+            for workload in loads:
+                for count, rounds in _alternate(trials, workload, setup, config).items():
+                    runs.setdefault((workload.name, count), {}).update(rounds)
+            for candidate, trial in trials.items():
+                label, promise = candidate.label, trial.running.guarantee
+                checks[label] = [trial.check(loads[0], CHECKED_KEYS)]
+                stores[label] = {"name": candidate.name, "label": label, "promise": promise}
+    cells = [_cell(*key, candidate, runs[key]) for key in runs for candidate in runs[key]]
     verdicts = {label: reports.data_verdict(each) for label, each in checks.items()}
     about = "{size} B; processes={processes}; {repeats} x {seconds:g} s, warm-up {warm_up_s:g} s"
+    build = "compiled" if sources.compiled() else "not compiled"
     return document(
         "peers",
         config,
-        about=f"closed loops, {about.format(**vars(config))}",
+        about=f"closed loops, {about.format(**vars(config))}; dynamo {build}",
         peer_versions=versions(),
         stores=list(stores.values()),
         cells=cells,
@@ -126,12 +133,36 @@ def run(config: Config, progress: Progress) -> Json:
     )
 
 
-def _cell(
-    workload: str, in_flight: int, candidate: Candidate, runs: dict[Candidate, list[Json]]
-) -> Json:
-    repeats, baseline = runs[candidate], runs.get(candidate._replace(name="dynamo"), [])
-    theirs, ours = ([each["ops"]["all"]["ops_s"] for each in side] for side in (repeats, baseline))
-    comparable = repeats is not baseline and len(ours) == len(theirs) and all(ours + theirs)
+def _alternate(
+    trials: dict[Candidate, Trial], workload: Workload, setup: Setup, config: Config
+) -> dict[int, Rounds]:
+    """Measure one workload at each concurrency, reversing the order of the stores each round."""
+    runs: dict[int, Rounds] = defaultdict(lambda: defaultdict(list))
+    with ExitStack() as stack:
+        pools = {}
+        for candidate, trial in trials.items():
+            if trial.running.any_replica or not workload.any_replica:
+                most = setup.closed(1 if candidate.name in EMBEDDED else max(config.in_flight))
+                pools[candidate] = stack.enter_context(trial.workers(most, workload))
+                pools[candidate].load()
+        for turn, count in product(range(config.repeats), dict.fromkeys(config.in_flight)):
+            for candidate in reversed(pools) if turn % 2 else pools:
+                embedded = candidate.name in EMBEDDED
+                if not embedded or count == config.in_flight[0]:
+                    own = setup.closed(1 if embedded else count)
+                    measured = trials[candidate].run(pools[candidate], own)
+                    runs[own.in_flight][candidate].append(measured)
+    return runs
+
+
+def _ratio(runs: Rounds, ours: Candidate, theirs: Candidate) -> Json | None:
+    """Return the paired ratio of two stores' throughputs, if both have one in every round."""
+    a, b = ([each["ops"]["all"]["ops_s"] for each in runs.get(c, [])] for c in (theirs, ours))
+    return stats.paired(a, b) if ours != theirs and b and all(a + b) else None
+
+
+def _cell(workload: str, in_flight: int, candidate: Candidate, runs: Rounds) -> Json:
+    repeats = runs[candidate]
     marks = {
         "client-bound": any(each["harness"]["client_bound"] for each in repeats),
         "harness-bound": not all(each["harness"]["valid"] for each in repeats),
@@ -141,7 +172,10 @@ def _cell(
         "workload": workload,
         "store": candidate.label,
         "in_flight": in_flight,
-        "ratio": stats.paired(theirs, ours) if comparable else None,
+        **{
+            field: _ratio(runs, candidate._replace(name=name), candidate)
+            for name, field in RATIOS.items()
+        },
         "cpu_us": [each["cpu"]["us_per_op"] for each in repeats],
         "cpu": {"others_busy": max(each["cpu"]["others_busy"] for each in repeats)},
         "logs": [each["log"] for each in repeats if "log" in each],
@@ -153,7 +187,6 @@ def _cell(
 def report(result: Json) -> Report:
     names = ["workload", "in flight", "store", "ops/s", "±", "failed", "p50 ms", "p99"]
     rows, repeated = [], result["config"]["repeats"] > 1
-    ratio = "{ratio:.2f} ({low:.2f} to {high:.2f})" if repeated else "{ratio:.2f}"
     for cell in result["cells"]:
         shown = reports.rate_and_latencies(cell)
         row = [
@@ -165,12 +198,14 @@ def report(result: Json) -> Report:
         row.append(f"{cell['spread']['ops_s']:.0%}" if repeated else "–")
         row.append(reports.share(failed_of(cell), cell.get("due", 0)))
         row += [reports.latency(cell, shown, f"response.{name}") for name in ("p50_ms", "p99_ms")]
-        row += [ratio.format(**cell["ratio"]) if cell["ratio"] else "", ", ".join(cell["marks"])]
-        rows.append(row)
+        row += [stats.ratio_and_range(cell[f]) if cell.get(f) else "" for f in RATIOS.values()]
+        rows.append([*row, ", ".join(cell["marks"])])
     verdicts = [(each["good"], each["text"]) for each in result["verdicts"]]
     if failed := sum(map(failed_of, result["cells"])):
         verdicts.append((False, f"{failed:,} operations failed."))
     notes = [f"{each['label']}: {each['promise']}." for each in result["stores"]]
+    notes.append("Only the store marked as authenticated uses authentication and encryption.")
+    notes.append("A ratio is the median of the rounds' throughput ratios, with their range.")
     notes += [f"Not measured: {text}" for text in result["missing"]]
-    table = Table([*names, "dynamo / store", "notes"], rows, 3)
+    table = Table([*names, "dynamo / store", "authenticated / store", "notes"], rows, 3)
     return reports.compose(result, verdicts + reports.others_busy(result["cells"]), [table], notes)

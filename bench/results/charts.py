@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
-from bench.peers.suite import EMBEDDED
+from bench.peers.suite import EMBEDDED, RATIOS
 from dynamo.bench.results import plots
 from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
 from dynamo.bench.results.report import digits, rate_and_latencies
@@ -97,34 +98,42 @@ def compare(result: Json) -> Plot:
 
 def peers(result: Json) -> list[Plot]:
     """Throughput and latency of every store under every workload."""
-    return [
-        _bars(result, "peers-throughput", "Throughput", "ops_s", "ops/s"),
-        _bars(result, "peers-p50", "Median latency", "response.p50_ms", "p50 [ms]"),
-        _bars(result, "peers-p99", "99th percentile", "response.p99_ms", "p99 [ms]"),
-    ]
-
-
-def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> Plot:
-    """A row of panels per workload, a panel per number in flight, a bar per store."""
     workloads = list(dict.fromkeys(cell["workload"] for cell in result["cells"]))
     loads = sorted({cell["in_flight"] for cell in result["cells"]})
+    titles = {
+        "throughput": ("Throughput [operations/s], more is better", "ops_s"),
+        "p50": ("Median latency [ms], less is better", "response.p50_ms"),
+        "p99": ("99th percentile of latency [ms], less is better", "response.p99_ms"),
+    }
+    pictures = [
+        _bars(result, name, title, [[(w, count, metric) for count in loads] for w in workloads])
+        for name, (title, metric) in titles.items()
+    ]
+    if 1 in loads:
+        panels = [[(w, 1, f"response.{p}_ms") for w in workloads] for p in ("p50", "p99")]
+        title = "Latency of single calls [ms], less is better"
+        pictures.append(_bars(result, "single-calls", title, panels))
+    return pictures
+
+
+def _bars(result: Json, name: str, title: str, panels: list[list[tuple[str, int, str]]]) -> Plot:
+    """Draw a panel for each (workload, number in flight, metric), with a bar per store."""
     stores = list(reversed(result["stores"]))
-    height = 0.9 + len(workloads) * (0.8 + 0.27 * len(stores))
-    figure, grid = canvas(len(workloads), height, len(loads), sharey=True)
+    height = 0.4 + len(panels) * (0.45 + 0.19 * len(stores))
+    figure, grid = canvas(len(panels), height, len(panels[0]), sharey=True)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
-    for row, workload in enumerate(workloads):
-        for column, in_flight in enumerate(loads):
-            values = {
-                cell["store"]: rate_and_latencies(cell)[figure_name]
-                for cell in result["cells"]
-                if cell["workload"] == workload and cell["in_flight"] == in_flight
-            }
-            axis = grid[row * len(loads) + column]
-            axis.set_title(f"{workload}, {in_flight} in flight", fontsize=9.5)
-            _panel(axis, stores, values)
-            if row == len(workloads) - 1:
-                axis.set_xlabel(unit)
-    return Plot(name, "Pale bars are embedded engines, and are clipped to the scale.", figure)
+    for axis, (workload, in_flight, metric) in zip(grid, chain(*panels), strict=True):
+        values = {
+            cell["store"]: rate_and_latencies(cell)[metric]
+            for cell in result["cells"]
+            if cell["workload"] == workload and cell["in_flight"] == in_flight
+        }
+        shown = f"YCSB {workload.upper()}" if len(workload) == 1 else workload
+        detail = metric[-6:-3] if name == "single-calls" else f"{in_flight} in flight"
+        axis.set_title(f"{shown}, {detail}", fontsize=9.5)
+        _panel(axis, stores, values)
+    caption = "Each panel has its own scale. Pale bars are embedded engines, clipped to that scale."
+    return Plot(f"peers-{name}", caption, figure)
 
 
 def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
@@ -134,15 +143,15 @@ def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
         value = values.get(store["label"])
         length = min(value or 0.0, top * 1.08)
         local = store["name"] in EMBEDDED
-        tint = colour(0) if store["name"] == "dynamo" else "#dfe4e8" if local else "#9aa7b2"
+        tint = colour(0) if store["name"] in RATIOS else "#dfe4e8" if local else "#9aa7b2"
         axis.barh(number, length, height=0.7, color=tint)
         text = ("–" if local else "not run") if value is None else digits(value)
         axis.text(length + top * 0.02, number, text, va="center", fontsize=7.5)
-    axis.set_xlim(0, top * 1.45)
+    axis.set_xlim(0, top * 1.35)
     axis.set_yticks(range(len(stores)), [store["label"] for store in stores], fontsize=8.5)
-    axis.grid(axis="y", visible=False)
-    axis.locator_params(axis="x", nbins=3)
-    axis.xaxis.set_major_formatter(plain)
+    axis.set_xticks([])
+    axis.spines["bottom"].set_visible(False)
+    axis.grid(visible=False)
 
 
 def reunion(result: Json) -> Plot:

@@ -205,8 +205,8 @@ def test_single_calls_are_compared_with_and_without_authentication(
 @pytest.mark.net
 def test_a_secure_ring_rejects_a_client_without_its_access_key() -> None:
     with deployed(1, "memory", secure=True) as ring:
-        with dynamo.connect(ring.url) as kv:
+        with dynamo.connect(ring.url, key=ring.key) as kv:
             kv.put("k", 1)
             assert kv.get("k") == 1
-        with pytest.raises(dynamo.DynamoError), dynamo.connect(ring.url.partition("?")[0]) as kv:
+        with pytest.raises(dynamo.DynamoError), dynamo.connect(ring.url, key="") as kv:
             kv.get("k")

@@ -96,6 +96,43 @@ def test_writes_to_redis_share_a_wait_and_fail_without_a_replica() -> None:
     assert isinstance(asyncio.run(write_with(b"0"))[1][0], NotReplicated)
 
 
+def test_writes_to_redis_during_a_wait_share_the_next_one() -> None:
+    pytest.importorskip("hiredis", reason="needs the peers extra")
+
+    async def waits_sent() -> list[int]:
+        pipe, sent, waits = Pipeline(True, 1.0), Sent(), []
+        pipe.connection.connection_made(sent)  # type: ignore[arg-type]
+        for number in range(3):
+            last = pipe.request("SET", f"k{number}", b"v")
+            await asyncio.sleep(0)
+        for replies in (b"", b"+OK\r\n:1\r\n", b"+OK\r\n+OK\r\n:1\r\n"):
+            assert not last.done()
+            pipe._on_data(replies)
+            await asyncio.sleep(0)
+            waits.append(sent.data.count(b"WAIT"))
+        assert last.result() == 1
+        return waits
+
+    assert asyncio.run(waits_sent()) == [1, 2, 2]
+
+
+@pytest.mark.net
+def test_stores_alternate_and_are_compared_with_both_variants_of_dynamo(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = "peers --stores dynamo,dynamo-auth --workloads a --in-flight 1,4 --durability fsync"
+    words += " --seconds 0.3 --warm-up 0.2 --repeats 2 --keys 50 --png"
+    assert command.main([*words.split(), "--out", str(tmp_path)]) in (command.OK, command.NOT_VALID)
+    cells = json.loads((tmp_path / "result.json").read_text())["cells"]
+    assert [cell["logs"] for cell in cells] == [[1, 6], [2, 5], [3, 8], [4, 7]]
+    plain, authenticated = cells[:2]
+    assert (plain["ratio"], authenticated["ratio_authenticated"]) == (None, None)
+    inverse = 1 / plain["ratio_authenticated"]["ratio"]
+    assert authenticated["ratio"]["ratio"] == pytest.approx(inverse, rel=0.01)
+    assert "dynamo fsync, authenticated: Data check: no errors" in capsys.readouterr().out
+    assert (tmp_path / "peers-single-calls.png").is_file()
+
+
 @pytest.mark.net
 def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -106,7 +143,7 @@ def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     assert code in (command.OK, command.NOT_VALID)
     result = json.loads((tmp_path / "result.json").read_text())
     assert [(cell["workload"], cell["in_flight"]) for cell in result["cells"]] == [
-        ("get", 1), ("put", 1),
+        ("put", 1), ("get", 1),
     ]  # fmt: skip
     assert all("one at a time" in cell["marks"] for cell in result["cells"])
     (table,) = command.report_of(result).tables  # a terminal may wrap the printed cells

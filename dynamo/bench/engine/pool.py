@@ -59,7 +59,9 @@ class WorkerPool:
 
     def start(self, settings: LoadSettings) -> float:
         """Start a run, and return when its warm-up ends."""
-        start = time.monotonic() + LEAD_S + settings.warm_up_s
+        # A closed loop has no schedule to fall behind, so its warm-up can include the lead time.
+        overlap_s = 0.0 if settings.rate else min(LEAD_S, settings.warm_up_s)
+        start = time.monotonic() + LEAD_S + settings.warm_up_s - overlap_s
         for link in self._writers:
             self._send(link, Command("run", settings, start))
         return start

@@ -110,9 +110,17 @@ def series(logs: Iterable[OpLog], start: float, settings: LoadSettings) -> Json:
 
 
 def summarize(
-    pool: WorkerPool, start: float, settings: LoadSettings, detailed: bool, noop_ops_s: float = 0.0
+    pool: WorkerPool,
+    start: float,
+    settings: LoadSettings,
+    detailed: bool,
+    noop_ops_s: float = 0.0,
+    examine_reads: bool = True,
 ) -> Json:
-    """Collect and summarize a run. `detailed` adds the histograms and series that plots need."""
+    """Collect and summarize a run. `detailed` adds the histograms and series that plots need.
+
+    `examine_reads` counts siblings and stale reads, which takes a pass over the whole history.
+    """
     replies, end = pool.finish(), start + settings.seconds
     logs = [OpLog.unpack(reply.ops) for reply in replies]
     tallies = {kind: row[0] for kind, row in tally(logs, start, settings).items()}
@@ -121,6 +129,7 @@ def summarize(
     reads = [
         (writer, index)
         for writer, log in pool.history.reads.items()
+        if examine_reads
         for index, begun in enumerate(log.begun)
         if start <= begun < end
     ]
