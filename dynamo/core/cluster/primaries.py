@@ -14,6 +14,8 @@ weight. In a larger ring:
 
 The result is deterministic and idempotent, like the planner's (P3, P4). It is also part of the
 first ownership table, so it must not change between releases (R1).
+
+A site with a scatter width uses `concentrate` instead.
 """
 
 from __future__ import annotations
@@ -41,6 +43,26 @@ def assign(table: Sequence[Owners], members: Members) -> list[Owners]:
         if shares.cost(candidate) >= shares.cost(best):
             return best
         best = candidate
+
+
+def concentrate(table: Sequence[Owners], members: Members) -> list[Owners]:
+    """Like `assign`, with few primaries instead of balanced ones, so that batches are larger.
+
+    As in a ring of N nodes, about one node in N then coordinates all the partitions that it stores.
+    """
+    if len(table[0]) == len(members):
+        return assign(table, members)
+    unassigned = Counter(tuple(sorted(owners)) for owners in table)
+    loads = Counter(name for owners in table for name in owners)  # unassigned partitions
+    primary_of: dict[Owners, str] = {}
+    while unassigned:
+        # Starting next to the assigned sets leaves no gaps that would need primaries of their own.
+        start = min(unassigned, key=lambda replicas: (sum(loads[x] for x in replicas), replicas))
+        primary = max(start, key=loads.__getitem__)
+        for replicas in [x for x in unassigned if primary in x]:
+            primary_of[replicas] = primary
+            loads.subtract(dict.fromkeys(replicas, unassigned.pop(replicas)))
+    return [_led_by(primary_of[tuple(sorted(owners))], owners) for owners in table]
 
 
 def _led_by(primary: str, owners: Owners) -> Owners:
