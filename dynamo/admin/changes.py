@@ -27,7 +27,7 @@ CHANGE_S = 10.0
 DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
 # How long the nodes of a new ring may take to learn that all members support sites.
 SITE_SUPPORT_S = 2.0
-REPLICAS_MAX = 255  # as in `core.cluster.items`, which is slow to import
+REPLICAS_MAX, SCATTER_WIDTH_MAX = 255, 4_096  # as in `core.cluster.items`, which is slow to import
 
 
 class ContactNode(NamedTuple):
@@ -170,7 +170,8 @@ def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
     if names := wait_until(fetch, SITE_SUPPORT_S, DISCOVERY_POLL_S):
         return names
     raise Refused(
-        "sites and changes of the replication factor need 0.5.0 or later on every member",
+        "sites and changes of the replication factor or scatter width need 0.5.0 or later on "
+        "every member",
         then=suggest.command("version"),
     )
 
@@ -197,6 +198,11 @@ def replicas_change(count: int, site: str | None) -> reports.StagedChange:
     return membership_change("replicas", "", site=site) | {"replicas": count}
 
 
+def scatter_width_change(width: int | None, site: str | None) -> reports.StagedChange:
+    """Build a change of a site's scatter width. A width of None removes the limit."""
+    return membership_change("scatter-width", "", site=site) | {"scatter_width": width or 0}
+
+
 def describe_change(change: reports.StagedChange) -> str:
     """Describe a staged change, such as "join n4" or "replace n2 by n6"."""
     verb, node = change["verb"], change["node"]
@@ -207,6 +213,8 @@ def describe_change(change: reports.StagedChange) -> str:
         text += f" in site {site}"
     if verb == "replicas":
         text = f"replicas {site}={change['replicas']}" if site else f"replicas {change['replicas']}"
+    elif verb == "scatter-width":
+        text = f"{verb} {change['scatter_width'] or 'off'}" + (f" in site {site}" if site else "")
     elif verb == "replace":
         text += f" by {change.get('by', '?')}"
     elif verb == "reweight":
@@ -224,7 +232,7 @@ def stage_change(
     connection: AdminConnection, contact: ContactNode, change: Mapping[str, Any]
 ) -> list[reports.StagedChange]:
     """Stage one change, and return all staged changes."""
-    if change.get("site") or change.get("verb") == "replicas":
+    if change.get("site") or change.get("verb") in ("replicas", "scatter-width"):
         site_names(connection, contact)  # an older node would ignore the site of a join
     return send_change(connection, contact, reports.STAGE, change)["staged"]
 

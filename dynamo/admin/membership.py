@@ -48,6 +48,12 @@ class Membership:
         return sorted(staged, key=lambda change: natural_order(change["node"]))
 
     @property
+    def scatter(self) -> dict[str, reports.Scatter]:
+        """How widely the replicas are spread, for each site that has a scatter width."""
+        first = next(iter(self.views.values()), None)
+        return first.get("scatter", {}) if first else {}
+
+    @property
     def unjoined(self) -> list[str]:
         """Nodes that the ring has discovered but that have not joined it."""
         names = [

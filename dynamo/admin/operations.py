@@ -38,7 +38,8 @@ class ChangePlan:
     violated placement rules. `data_loss` describes what a forced removal may lose, and is "" for
     any other plan. `replicas` maps each site to its replication factor before and after, and
     `lowered` says which failures lose data wherever it falls. Of `size`, `size_between_sites` bytes
-    are sent from one site to another.
+    are sent from one site to another. `peers` maps each site that has a scatter width, before or
+    after, to the most peers that share data with one node, before and after.
     """
 
     id: str
@@ -51,6 +52,7 @@ class ChangePlan:
     replicas: Mapping[str, tuple[int, int]] = field(default_factory=dict, hash=False)
     lowered: tuple[str, ...] = ()
     size_between_sites: int = 0
+    peers: Mapping[str, tuple[int, int]] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
@@ -156,6 +158,20 @@ class RingOperations:
             )
         self._stage(changes.replicas_change(count, site))
 
+    def scatter_width(self, width: int | None, *, site: str | None = None) -> None:
+        """Stage a limit on the number of peers that share data with each node. None removes it.
+
+        `site` is required if the ring has several sites.
+        """
+        if site is not None:
+            _check_site(site)
+        most = changes.SCATTER_WIDTH_MAX
+        if width is not None and (type(width) is not int or not 1 <= width <= most):
+            raise ConfigurationError(
+                f"width must be a whole number from 1 to {most}, or None, not {width!r}"
+            )
+        self._stage(changes.scatter_width_change(width, site))
+
     def remove_site(self, site: str, *, force: bool = False) -> None:
         """Stage removing all nodes of a site that is permanently down.
 
@@ -204,6 +220,10 @@ class RingOperations:
                 replicas={x["site"]: (x["n_now"], x["n_after"]) for x in plan.get("sites", ())},
                 lowered=tuple(plan.get("lowered", ())),
                 size_between_sites=plan.get("bytes_between_sites", 0),
+                peers={
+                    x["site"]: (x["now"]["peers"], x["after"]["peers"])
+                    for x in plan.get("scatter", ())
+                },
             )
 
     def commit(

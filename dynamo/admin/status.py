@@ -45,7 +45,8 @@ class SiteStatus:
     """One site, with its replication factor `n`, its default levels, and its members' names.
 
     `state` is "serving", "filling", "retiring" or "empty". `available` says whether it is serving
-    and can read and write all keys, and is None if none of its nodes responded to this client.
+    and can read and write all keys, and is None if none of its nodes responded to this client. If
+    it has a `scatter_width`, `peers` is the most peers that share data with one of its nodes.
     """
 
     name: str
@@ -55,6 +56,8 @@ class SiteStatus:
     w: int
     nodes: tuple[str, ...]
     available: bool | None
+    scatter_width: int | None = None
+    peers: int | None = None
 
 
 @dataclass(frozen=True)
@@ -91,9 +94,10 @@ def site_statuses(survey: Survey, membership: Membership) -> list[SiteStatus]:
         )
         r, w = (part.r, part.w) if part.ring.n else (0, 0)
         available = is_available if part.replies else None
-        statuses.append(
-            SiteStatus(site.name, site.state, site.n, r, w, tuple(part.ring.nodes), available)
-        )
+        status = SiteStatus(site.name, site.state, site.n, r, w, tuple(part.ring.nodes), available)
+        if scatter := membership.scatter.get(site.name):
+            status = replace(status, scatter_width=scatter["width"], peers=scatter["peers"])
+        statuses.append(status)
     return statuses
 
 

@@ -1,4 +1,4 @@
-"""The commands that change the replication factor and the sites, on real nodes."""
+"""The commands that change the replication factor, scatter width and sites, on real nodes."""
 
 from __future__ import annotations
 
@@ -46,6 +46,43 @@ def test_lowering_the_replication_factor_needs_consent(run, capsys, monkeypatch)
         ring.start("n3")
         run(f"tasks {task.id} --resume --wait")
         assert admin.status().n == 3
+
+
+def test_a_scatter_width_is_set_shown_and_removed(run, capsys, monkeypatch) -> None:
+    with dynamo.local(nodes=6, partitions=32) as ring, dynamo.admin.connect(ring.url) as admin:
+        monkeypatch.setenv("DYNAMO_URL", ring.url)
+        with ring.client(timeout=20) as kv:
+            kv.put_many(ITEMS).check()
+        for width in ("0", "4097", "four", "4.0"):
+            run(f"cluster scatter-width {width}", exits.USAGE)
+        for width in (0, 4_097, "4", True):
+            with pytest.raises(dynamo.ConfigurationError):
+                admin.scatter_width(width)
+        run("cluster scatter-width off", exits.REFUSED)
+        run("cluster scatter-width 4 --site us", exits.REFUSED)
+        run("cluster scatter-width 1")
+        assert "is exceeded" in run("cluster plan")
+        assert run_json(capsys, "cluster", "clear", "default")["staged"] == []
+
+        run("cluster scatter-width 2")
+        assert "off → 2" in run("cluster plan")
+        plan = admin.plan()
+        assert plan.peers == {"default": (5, 2)}
+        assert plan.size > 0
+        run(f"cluster commit {plan.id} --wait")
+        assert admin.health(wait=60).ok
+        assert run_json(capsys, "doctor")["findings"] == []
+        assert "up to 2 peers per node, in 2 replica sets" in run("status")
+        assert [(x["scatter_width"], x["peers"]) for x in run_json(capsys, "status")["sites"]] == [
+            (2, 2)
+        ]
+
+        admin.scatter_width(None)
+        assert admin.plan().peers == {"default": (2, 5)}
+        run("cluster commit --yes --wait")
+        assert admin.status().sites[0].scatter_width is None
+        with ring.client(timeout=20) as kv:
+            assert {key: kv[key] for key in ITEMS} == ITEMS
 
 
 def test_a_site_is_added_cut_off_destroyed_and_removed(run, capsys, monkeypatch) -> None:

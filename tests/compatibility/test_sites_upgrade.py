@@ -1,4 +1,4 @@
-"""Sites and changes of the replication factor, with the clients and nodes of release 0.4.0."""
+"""Sites, replication factors and scatter widths, with the clients and nodes of release 0.4.0."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import dynamo
+import dynamo.admin
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.embedded import lifecycle, processes
 from dynamo.embedded.pidfile import until
@@ -84,14 +85,40 @@ def test_an_old_client_sees_no_error_and_no_stale_read(old: Path) -> None:
             assert kv.get("key0", r="all") >= rounds
 
 
+def test_old_clients_and_commands_work_with_a_scatter_width(old: Path) -> None:
+    def old_command(line: str) -> str:
+        command = [sys.executable, "-m", "dynamo", *line.split(), "--url", ring.url]
+        return subprocess.check_output(command, env=environment(old), text=True)
+
+    with dynamo.local(6, partitions=32) as ring, dynamo.admin.connect(ring.url) as admin:
+        command = [sys.executable, "-c", CLIENT, ring.url]
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen(command, env=environment(old), **pipes) as client:
+            complete_round(client)
+            admin.scatter_width(4)
+            for line in ("status", "cluster plan"):
+                assert "scatter-width" in old_command(line)
+            old_command("cluster commit --yes --wait")
+            complete_round(client)
+            old_command(f"cluster join {ring.add_node()}")
+            old_command("cluster commit --yes --wait")
+            complete_round(client)
+        assert client.returncode == 0
+        old_command("health --wait 60s")
+        (site,) = admin.status().sites
+        assert (len(site.nodes), site.scatter_width, site.peers) == (7, 4, 4)
+
+
 def use(feature: str, ring: Ring) -> None:
     if feature == "replicas":
         ring.set_replicas(3)
+    elif feature == "scatter-width":
+        ring.change([{"verb": "scatter-width", "scatter_width": 2}])
     else:
         ring.change([{"verb": "join", "node": "n4", "site": "us"}])
 
 
-@pytest.mark.parametrize("feature", ["replicas", "sites"])
+@pytest.mark.parametrize("feature", ["replicas", "scatter-width", "sites"])
 def test_a_feature_waits_for_old_nodes_and_then_locks_them_out(old: Path, feature: str) -> None:
     with dynamo.local(3, n=2, partitions=8) as ring:
         ring.add_node()

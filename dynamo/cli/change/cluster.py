@@ -10,6 +10,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.changes import (
     REPLICAS_MAX,
+    SCATTER_WIDTH_MAX,
     ContactNode,
     abandoned_nodes,
     await_discovery,
@@ -22,6 +23,7 @@ from dynamo.admin.changes import (
     fetch_plan,
     membership_change,
     replicas_change,
+    scatter_width_change,
     site_names,
     stage_change,
     staged_for,
@@ -258,6 +260,37 @@ def _parse_count(text: str) -> tuple[str | None, int]:
     return _site_name(None, None, site if equals else None), int(count)
 
 
+@command(
+    "scatter-width",
+    short_help="Stage limiting the peers that share data with each node",
+    examples="""
+    dynamo cluster scatter-width 4              at most four peers per node
+    dynamo cluster scatter-width 4 --site us    in the site us
+    dynamo cluster scatter-width off            no limit, as in a new ring
+    """,
+)
+@click.argument("width", metavar="PEERS|off")
+@click.option(
+    "--site",
+    metavar="NAME",
+    callback=_site_name,
+    help="The site to change. Required if the ring has several sites.",
+)
+@DRY_RUN
+def scatter_width(shell: Shell, width: str, site: str | None, dry_run: bool) -> None:
+    """Stage a limit on the number of PEERS that share data with each node.
+
+    A large ring then has few replica sets and primaries, so concurrent writes need less CPU time,
+    but a lost node is rebuilt from fewer peers. With N=3, use 4. Later changes keep the limit.
+    """
+    if width not in ("off", *map(str, range(1, SCATTER_WIDTH_MAX + 1))):
+        raise click.UsageError(
+            f"expected a number of peers from 1 to {SCATTER_WIDTH_MAX}, or off, not {width!r:.50}"
+        )
+    change = scatter_width_change(None if width == "off" else int(width), site)
+    _stage(shell, choose_contact(shell.connection), change, dry_run)
+
+
 def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
     if dry_run or not node:
         return choose_contact(shell.connection)
@@ -455,5 +488,6 @@ init = HelpFirst(
     """,
 )
 
-for verb in (init, join, leave, remove, replace, reweight, replicas, plan, commit, clear):
+STAGING = (join, leave, remove, replace, reweight, replicas, scatter_width)
+for verb in (init, *STAGING, plan, commit, clear):
     cluster.add_command(verb)

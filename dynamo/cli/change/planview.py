@@ -32,6 +32,9 @@ def draw(shell: Shell, plan: reports.Plan) -> None:
         shell.print()
     shell.print(_node_table(plan))
     shell.print()
+    if scatter := plan.get("scatter"):
+        shell.print(_scatter_table(scatter))
+        shell.print()
     shell.print(show.text(_moves(plan)))
     if crossing := plan.get("bytes_between_sites"):
         shell.print(f"About {size_text(crossing)} will be sent between sites.")
@@ -82,10 +85,23 @@ def _node_table(plan: reports.Plan) -> Any:
     return show.table([*columns, ">PRIMARY now → after", ">REPLICA now → after"], rows)
 
 
+def _scatter_table(scatter: list[reports.PlanScatter]) -> Any:
+    rows = [
+        (
+            x["site"],
+            f"{x['now']['width'] or 'off'} → {x['after']['width'] or 'off'}",
+            f"{x['now']['peers']} → {x['after']['peers']}",
+            f"{x['now']['replica_sets']:,} → {x['after']['replica_sets']:,}",
+        )
+        for x in scatter
+    ]
+    return show.table(["SITE", ">SCATTER WIDTH", ">MOST PEERS", ">REPLICA SETS"], rows)
+
+
 def _labels_by_node(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
     labels = {}
     for change in staged:
-        if change["verb"] == "replicas":
+        if change["verb"] in ("replicas", "scatter-width"):
             continue
         labels[change["node"]] = VERB_LABELS.get(change["verb"], change["verb"])
         if change["verb"] == "replace" and change.get("by"):

@@ -76,6 +76,12 @@ def status(shell: Shell) -> None:
         shell.print()
     shell.print(_node_table(survey, membership))
     shell.print()
+    for site, scatter in membership.scatter.items():
+        where = f" in {site}" if survey.ring.is_multi_site else ""
+        shell.print(
+            f"Scatter width {scatter['width']}{where}: up to {plural(scatter['peers'], 'peer')} "
+            f"per node, in {plural(scatter['replica_sets'], 'replica set')}.\n"
+        )
     if lag:
         print_lag(shell, lag)
         shell.print()

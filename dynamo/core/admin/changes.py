@@ -4,7 +4,7 @@
 - plan: report the resulting ownership, cost and risks, without changing anything.
 - commit: write the plan's desired statuses, goals (target ownership) and task in one
   local step. Refused if the plan is out of date.
-- abort: restore the previous statuses and replication factors, and replan from current ownership.
+- abort: restore the previous statuses and settings of sites, and replan from current ownership.
   Partitions that have moved go back; the others stay.
 - resume: commit an aborted task's changes again.
 - drain: reject client requests until the drain is ended or the node restarts.
@@ -55,6 +55,7 @@ from dynamo.core.cluster.goals import (
     reconcile,
     restore,
     signature,
+    site_settings,
     supersede_entries,
     superseded_tasks,
     task_id,
@@ -73,15 +74,18 @@ from dynamo.core.cluster.items import (
     Task,
 )
 from dynamo.core.cluster.membership_ops import (
-    SITE_PREFIX,
+    SITE_SETTINGS,
     MembershipOp,
     Refusal,
     check_conflicts,
     check_op,
     check_sites_supported,
+    check_width_supported,
     op_of,
     requested_ops,
     reuse_name,
+    site_op,
+    site_setting,
     staged_ops,
     statuses_after,
 )
@@ -175,7 +179,9 @@ class ChangeHandler:
             reuse_name(op.node if op.kind == "join" else op.by, cluster)
             check_op(op, cluster, self.state)
             check_conflicts(op, cluster)
-            if op.site:
+            if op.kind == "scatter-width":
+                check_width_supported(cluster)
+            elif op.site:
                 check_sites_supported(cluster, op.effects())
         for op in ops:
             self._put_staged(op.node, op.kind, op.parts)
@@ -286,7 +292,11 @@ class ChangeHandler:
             for name in sorted(decision.desired_statuses)
         }
         before = [(name, desired.status, desired.weight) for name, desired in held.items()]
-        before += [(SITE_PREFIX + site, OUT, cluster.factor(site).n) for site in decision.factors]
+        for site, factor in decision.factors.items():
+            previous = cluster.factor(site)
+            before.append((site_op("replicas", site, 0).node, OUT, previous.n))
+            if factor.scatter_width != previous.scatter_width:
+                before.append((site_op("scatter-width", site, 0).node, OUT, previous.scatter_width))
         for name, desired in sorted(decision.desired_statuses.items()):
             cluster.change(f"w/{name}", desired)
         for site, factor in decision.factors.items():
@@ -329,11 +339,11 @@ class ChangeHandler:
                 advice,
             )
         undone, kept = self._previous_statuses(task)
-        counts = self._previous_counts(task, undone, kept)
-        if not undone and not counts:
+        settings = self._previous_settings(task, undone, kept)
+        if not undone and not settings:
             why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
             raise Refusal(f"{name} cannot be rolled back{why}")
-        decision = restore(self._cluster, self._config, undone, counts)
+        decision = restore(self._cluster, self._config, undone, settings)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._record_decision(decision, [(ABORT, name)])
         return self._commit_report(undo, decision) | {
@@ -364,24 +374,24 @@ class ChangeHandler:
                 undone[name] = held.changed(status, weight)
         return undone, kept
 
-    def _previous_counts(
+    def _previous_settings(
         self, task: Task, undone: dict[str, DesiredStatus], kept: list[str]
-    ) -> dict[str, int]:
-        """Like `_previous_statuses`, for replication factors. Appends its reasons to `kept`."""
+    ) -> list[MembershipOp]:
+        """Like `_previous_statuses`, for settings of sites. Appends its reasons to `kept`."""
         cluster = self._cluster
         before = {name: count for name, _, count in task.before}
         members = list(members_with(cluster, undone))
-        counts: dict[str, int] = {}
+        settings: list[MembershipOp] = []
         for op in filter(None, map(op_of, task.entries)):
-            if op.kind != "replicas" or op.node not in before:
+            if op.kind not in SITE_SETTINGS or op.node not in before:
                 continue
-            if cluster.factor(op.site).n != op.weight:
+            if site_setting(cluster, op.kind, op.site) != op.weight:
                 kept.append(f"the site {op.site} has been changed again since then")
             elif before[op.node] and not cluster.sites.part(members, op.site):
                 kept.append(f"the site {op.site} has no nodes left")
             else:
-                counts[op.site] = before[op.node]
-        return counts
+                settings.append(op._replace(weight=before[op.node]))
+        return settings
 
     def _resume(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
@@ -503,6 +513,6 @@ def _digest_of(cluster: ClusterState) -> bytes:
         sorted(cluster.desired_statuses.items()),
         sorted(cluster.staged.items()),
         sorted(cluster.tasks),
-        sorted((site, factor.n) for site, factor in cluster.factors.items()),
+        site_settings(cluster.factors),
     )
     return blake2b(_encode(what), digest_size=16).digest()

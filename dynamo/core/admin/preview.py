@@ -19,8 +19,10 @@ from typing import NamedTuple
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.copyset_search import peer_counts
+from dynamo.core.cluster.copysets import layout_of
 from dynamo.core.cluster.failure_detector import DOWN, UP
-from dynamo.core.cluster.goals import Decision, SitePlan, task_id, task_progress
+from dynamo.core.cluster.goals import Decision, SitePlan, site_table, task_id, task_progress
 from dynamo.core.cluster.items import LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
@@ -64,7 +66,7 @@ class Preview:
         """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
         size = self._sample.rows_per_partition * self._sample.bytes_per_row
-        sites = self._sites()
+        sites, scatter = self._sites(), self._scatter()
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
@@ -78,13 +80,27 @@ class Preview:
             "limit_bytes_per_s": config.transfer_bytes_per_s,
             "nodes": self._nodes(),
             "risks": _shortened(self._risks()),
-            "violations": _shortened(self._violations()),
+            "violations": _shortened([*_too_wide(scatter), *self._violations()]),
             "warnings": _shortened([*notes, *self._warnings()]),
             "loss": self._loss(),
             "sites": sites,
             "bytes_between_sites": round(self._moves_between_sites() * size),
             "lowered": [self._lowered(site) for site in sites if site["n_after"] < site["n_now"]],
+            "scatter": scatter,
         }
+
+    def _scatter(self) -> list[reports.PlanScatter]:
+        """Report on the sites that have a scatter width before or after the change."""
+        decision = self._decision
+        scatter: list[reports.PlanScatter] = []
+        for site, plan in decision.plans.items():
+            width = self._cluster.factor(site).scatter_width
+            if width or plan.scatter_width:
+                now = scatter_of(site_table(decision.before, decision.sites, site), width)
+                owners = site_table(decision.owners, decision.sites, site)
+                after = scatter_of(owners, plan.scatter_width)
+                scatter.append({"site": site, "now": now, "after": after})
+        return scatter
 
     def _sites(self) -> list[reports.PlanSite]:
         decision = self._decision
@@ -232,7 +248,7 @@ class Preview:
         ]
 
     def _placement_violations(self, plan: SitePlan) -> list[str]:
-        config, (members, n) = self._config, plan
+        config, (members, n, _) = self._config, plan
         quota = Quota(members, n, config.partitions)
         violations = []
         if len(members) < n:
@@ -358,6 +374,22 @@ class Preview:
                 f"{who} had acknowledged are lost"
             )
         return "; ".join(parts)
+
+
+def scatter_of(table: Sequence[Owners], width: int) -> reports.Scatter:
+    """Summarize how widely one site's replicas are spread."""
+    sets = [owners for owners in layout_of(table) if owners]
+    peers = max(peer_counts(sets).values(), default=0)
+    return {"width": width, "peers": peers, "replica_sets": len(sets)}
+
+
+def _too_wide(scatter: list[reports.PlanScatter]) -> list[str]:
+    return [
+        f"scatter width {x['after']['width']} is exceeded in the site {x['site']}: a node will "
+        f"have {x['after']['peers']} peers, because N, balance and zones take priority"
+        for x in scatter
+        if 0 < x["after"]["width"] < x["after"]["peers"]
+    ]
 
 
 def _shortened(sentences: list[str]) -> list[str]:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cache
 
-from dynamo.core.admin.preview import count_text
+from dynamo.core.admin.preview import count_text, scatter_of
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import goals
@@ -74,6 +74,11 @@ class RingView:
             "closed": cluster.closed[1] if cluster.closed else "",
             "members": members,
             "staged": [op.report() for op in staged_ops(cluster)[0]],
+            "scatter": {
+                site: scatter_of(goals.site_table(owners, cluster.sites, site), x.scatter_width)
+                for site, x in sorted(cluster.factors.items())
+                if x.scatter_width and x.n
+            },
         }
 
     def table(self) -> reports.Table:

@@ -305,13 +305,15 @@ class Member(TypedDict):
 class StagedChange(TypedDict):
     """One staged change. The optional fields depend on the verb.
 
-    For the verb "replicas", `node` is not a node but the name by which the change can be cleared.
+    For the verbs "replicas" and "scatter-width", `node` is not a node but the name by which the
+    change can be cleared.
     """
 
     verb: str
     node: str
     site: NotRequired[str]
     replicas: NotRequired[int]
+    scatter_width: NotRequired[int]  # 0 removes the limit
     by: NotRequired[str]
     weight: NotRequired[int]
     force: NotRequired[bool]
@@ -331,6 +333,14 @@ class RingVersion(TypedDict):
     ring: int
 
 
+class Scatter(TypedDict):
+    """A site's scatter width (0 is unlimited), and the most peers that share data with a node."""
+
+    width: int
+    peers: int
+    replica_sets: int
+
+
 class Members(RingVersion, Staged):
     """A node's view of the membership. `closed` is why it refuses clients, or empty."""
 
@@ -338,6 +348,7 @@ class Members(RingVersion, Staged):
     stable_hash: NotRequired[str]  # without boot numbers and tombstone purge marks
     closed: str
     members: list[Member]
+    scatter: NotRequired[dict[str, Scatter]]  # by site, for those that have a scatter width
 
 
 class Table(RingVersion):
@@ -445,6 +456,14 @@ class PlanSite(TypedDict):
     nodes: int
 
 
+class PlanScatter(TypedDict):
+    """How widely a site's replicas are spread before and after a planned change."""
+
+    site: str
+    now: Scatter
+    after: Scatter
+
+
 class Plan(Staged):
     """The estimated cost and risks of the staged changes.
 
@@ -468,6 +487,7 @@ class Plan(Staged):
     sites: NotRequired[list[PlanSite]]
     bytes_between_sites: NotRequired[int]
     lowered: NotRequired[list[str]]
+    scatter: NotRequired[list[PlanScatter]]  # for the sites with a scatter width, now or after
 
 
 class Committed(TypedDict):

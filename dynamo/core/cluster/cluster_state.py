@@ -94,7 +94,7 @@ _NAME_PATTERNS = {"p": BUCKET, "f": SITE_NAME}
 
 
 def _fields(item: Any) -> Any:
-    return item.fields if type(item) is DesiredStatus else item
+    return item.fields if type(item) in (DesiredStatus, ReplicationFactor) else item
 
 
 class ClusterState:

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.base.config import Config
-from dynamo.core.cluster import planner, primaries
+from dynamo.core.cluster import copysets, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import (
     ABORTED,
@@ -44,7 +44,7 @@ from dynamo.core.cluster.items import (
     DesiredStatus,
     ReplicationFactor,
 )
-from dynamo.core.cluster.membership_ops import MembershipOp, Refusal, statuses_after
+from dynamo.core.cluster.membership_ops import SITE_SETTINGS, MembershipOp, Refusal, statuses_after
 from dynamo.core.cluster.planner import Owners
 from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
@@ -66,6 +66,7 @@ class SitePlan(NamedTuple):
 
     members: dict[str, tuple[str, int]]
     n: int
+    scatter_width: int
 
 
 class Decision(NamedTuple):
@@ -129,26 +130,26 @@ def members_with(
 def decide(cluster: ClusterState, config: Config, ops: Sequence[MembershipOp]) -> Decision:
     """Plan these operations. Raises `Refusal` if no member would remain."""
     renamed = {op.node: op.by for op in ops if op.by}
-    counts = {op.site: op.weight for op in ops if op.kind == "replicas"}
+    settings = [op for op in ops if op.kind in SITE_SETTINGS]
     entries = [op.entry for op in ops]
-    return _decide(cluster, config, statuses_after(ops, cluster), counts, renamed, entries)
+    return _decide(cluster, config, statuses_after(ops, cluster), settings, renamed, entries)
 
 
 def restore(
     cluster: ClusterState,
     config: Config,
     undone: dict[str, DesiredStatus],
-    counts: Mapping[str, int] | None = None,
+    settings: Sequence[MembershipOp] = (),
 ) -> Decision:
-    """Plan a return to these earlier desired statuses and replication factors."""
-    return _decide(cluster, config, undone, counts or {}, {}, [])
+    """Plan a return to these earlier desired statuses and settings of sites."""
+    return _decide(cluster, config, undone, settings, {}, [])
 
 
 def _decide(
     cluster: ClusterState,
     config: Config,
     changed: dict[str, DesiredStatus],
-    counts: Mapping[str, int],
+    settings: Sequence[MembershipOp],
     renamed: Mapping[str, str],
     entries: Sequence[tuple[str, ...]],
 ) -> Decision:
@@ -158,21 +159,22 @@ def _decide(
     now, old = current_owners(cluster), target_owners(cluster)
     statuses = {**cluster.desired_statuses, **changed}
     staffed = {statuses[name].site or config.first_site for name in members}
-    factors = _factors(cluster, counts, staffed)
+    factors = _factors(cluster, settings, staffed)
     all_factors = {**cluster.factors, **factors}
     sites = site_map(config, statuses, all_factors, in_use=True)
     plans = _site_plans(config, sites, all_factors, members)
-    if not changed and _plan(old, sites, plans) == old:
+    widths = {op.site: op.weight for op in settings if op.kind == "scatter-width"}
+    if not changed and not widths and _plan(old, old, sites, plans) == old:
         owners = old
     else:
-        table = [tuple(renamed.get(name, name) for name in names) for names in now]
-        owners = _plan(table, sites, plans)
+        # A rollback has no entries. It stops moving data, instead of spreading all replicas.
+        spread = [site for site, width in widths.items() if entries and not width]
+        owners = _plan(_renamed(now, renamed), _renamed(old, renamed), sites, plans, spread)
     releases = Releases(cluster)
     reorders = all(releases.level(name) >= REORDERING for name in (*members, *cluster.table.names))
     if reorders:
         owners = _joined(
-            primaries.assign([sites.part(names, site) for names in owners], plan.members)
-            for site, plan in plans.items()
+            _with_primaries(site_table(owners, sites, site), plan) for site, plan in plans.items()
         )
     goals: dict[int, Owners] = {}
     for partition, names in enumerate(owners):
@@ -190,20 +192,36 @@ def _decide(
         sorted(members.items()),
         config.n,
         *([REORDERING] if reorders else []),
-        *sorted((site, factor.n) for site, factor in all_factors.items()),
+        *site_settings(all_factors),
     ]
     return Decision(_digest(basis), changed, members, now, owners, goals, factors, sites, plans)
 
 
+def _with_primaries(table: Sequence[Owners], plan: SitePlan) -> list[Owners]:
+    assign = primaries.concentrate if plan.scatter_width else primaries.assign
+    return assign(table, plan.members)
+
+
+def _renamed(table: Sequence[Owners], renamed: Mapping[str, str]) -> list[Owners]:
+    return [tuple(renamed.get(name, name) for name in names) for names in table]
+
+
+def site_settings(factors: Mapping[str, ReplicationFactor]) -> list[tuple[Any, ...]]:
+    """Return what operators have set for each site: its name, N and any scatter width."""
+    return [(site, factor.n, *factor.fields[4:]) for site, factor in sorted(factors.items())]
+
+
 def _factors(
-    cluster: ClusterState, counts: Mapping[str, int], staffed: Collection[str]
+    cluster: ClusterState, settings: Sequence[MembershipOp], staffed: Collection[str]
 ) -> dict[str, ReplicationFactor]:
-    """Return the items for new counts, and for sites whose first replicas are being planned."""
+    """Return the items for new settings, and for sites whose first replicas are being planned."""
     changed = {}
     newest = max([0, *(x.added for x in cluster.factors.values() if x.added < COUNTER_MAX)])
-    for site in sorted({*counts, *staffed}) if counts or cluster.turn.has_sites else ():
+    named = {op.site for op in settings}
+    for site in sorted({*named, *staffed}) if named or cluster.turn.has_sites else ():
         held = cluster.factor(site)
-        factor = held._replace(n=counts.get(site, held.n))
+        values = {SITE_SETTINGS[op.kind]: op.weight for op in settings if op.site == site}
+        factor = held._replace(**values)
         owned = [bool(cluster.sites.part(names, site)) for names in current_owners(cluster)]
         if factor.n and site in staffed and not all(owned):
             is_new = not any(owned) and site not in cluster.sites.filling
@@ -219,21 +237,35 @@ def _site_plans(
     factors: Mapping[str, ReplicationFactor],
     members: Mapping[str, tuple[str, int]],
 ) -> dict[str, SitePlan]:
-    plans = {
-        site: SitePlan({name: members[name] for name in names}, factor_of(config, factors, site).n)
-        for site, names in sites.split(list(members)).items()
-    }
+    plans = {}
+    for site, names in sites.split(list(members)).items():
+        factor = factor_of(config, factors, site)
+        plans[site] = SitePlan({x: members[x] for x in names}, factor.n, factor.scatter_width)
     oldest = next(iter(plans))
     kept = {site: plan for site, plan in plans.items() if plan.n}
     # Concurrent changes may have retired every site.
     return kept or {oldest: plans[oldest]._replace(n=config.n)}
 
 
-def _plan(table: Sequence[Owners], sites: SiteMap, plans: Mapping[str, SitePlan]) -> list[Owners]:
+def _plan(
+    table: Sequence[Owners],
+    target: Sequence[Owners],
+    sites: SiteMap,
+    plans: Mapping[str, SitePlan],
+    spread: Collection[str] = (),
+) -> list[Owners]:
+    """Plan every site. Those in `spread` have lost their scatter width."""
     return _joined(
-        planner.plan([sites.part(names, site) for names in table], plan.members, plan.n)
+        copysets.spread(site_table(table, sites, site), plan.members, plan.n)
+        if site in spread
+        else copysets.plan(site_table(table, sites, site), *plan, site_table(target, sites, site))
         for site, plan in plans.items()
     )
+
+
+def site_table(table: Sequence[Owners], sites: SiteMap, site: str) -> list[Owners]:
+    """Return each partition's owners in one site."""
+    return [sites.part(names, site) for names in table]
 
 
 def _joined(tables: Iterable[list[Owners]]) -> list[Owners]:
@@ -261,12 +293,12 @@ def task_id(number: int) -> str:
 
 
 def signature(cluster: ClusterState, n: int) -> tuple[str, str, str]:
-    """Return a task entry that identifies the membership and replication factors."""
+    """Return a task entry that identifies the membership and the settings of the sites."""
     members = cluster.target_members()
     weights = [[name, weight] for name, (_, weight) in members.items()]
     sites = [[name, site] for name in members if (site := cluster.desired_statuses[name].site)]
-    counts = [[site, factor.n] for site, factor in sorted(cluster.factors.items())]
-    return PLANNED_FOR, _digest(weights + sites + counts), _digest([n, list(members.items())])
+    settings = site_settings(cluster.factors)
+    return PLANNED_FOR, _digest([*weights, *sites, *settings]), _digest([n, list(members.items())])
 
 
 # --- concurrent changes -------------------------------------------------------------------------
@@ -281,7 +313,7 @@ def fits(cluster: ClusterState, config: Config) -> bool:
         target_owners(cluster),
         _site_plans(config, cluster.sites, cluster.factors, members),
     )
-    return _plan(old, cluster.sites, plans) == old
+    return _plan(old, old, cluster.sites, plans) == old
 
 
 def reconcile(cluster: ClusterState, config: Config) -> Decision | None:

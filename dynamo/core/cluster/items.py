@@ -11,7 +11,7 @@
     c/NUMBER   CollectionMark   the latest tombstone collection                number
     k/NAME     AccessKeyRecord  an access key and its grants                   ver, revoked
     p/HEX      Properties       bucket properties                              ver
-    f/SITE     ReplicationFactor  the number of replicas in a site             ver
+    f/SITE     ReplicationFactor  a site's replica count and scatter width     ver
 
 Bucket names are arbitrary bytes, so they are hex-encoded. `paxos` stores its state next to the
 items, under the prefix b/.
@@ -121,12 +121,18 @@ class DesiredStatus(NamedTuple):
 
 
 class ReplicationFactor(NamedTuple):
-    """The number of replicas that a site keeps of each partition."""
+    """The number of replicas that a site keeps of each partition, and how they are spread."""
 
     ver: int
     n: int
     added: int  # orders the sites by age
     filled: int  # 1: it has had all its replicas since it was added
+    scatter_width: int = 0  # the most peers that should share data with a node; 0 is unlimited
+
+    @property
+    def fields(self) -> tuple[Any, ...]:
+        """The fields to store and send, which omit an unlimited scatter width."""
+        return self if self.scatter_width else self[:4]
 
 
 class Staged(NamedTuple):
@@ -257,9 +263,13 @@ def _desired_status(item: Item) -> DesiredStatus:
 
 
 def _factor(item: Item) -> ReplicationFactor:
-    ver, n, added, filled = item
+    ver, n, added, filled, width = ReplicationFactor(*item)
     return ReplicationFactor(
-        _int(ver, 1), _int(n, 0, REPLICAS_MAX), _int(added), _int(filled, 0, 1)
+        _int(ver, 1),
+        _int(n, 0, REPLICAS_MAX),
+        _int(added),
+        _int(filled, 0, 1),
+        _int(width, 0, NODES_MAX),
     )
 
 

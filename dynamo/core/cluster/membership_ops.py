@@ -6,6 +6,7 @@
     replace N by M [weight]  M takes over exactly the partitions of N, which leaves or is removed
     reweight N weight        change a member's share of the ring
     replicas [site] count    change a site's replication factor; 0 retires the site
+    scatter-width [site] n   limit the peers of each node of a site; 0 removes the limit
 
 `leave` and `remove` are separate because a running node can hand off its data, while the replicas
 of an unreachable one must be rebuilt from other nodes. Each is rejected where the other applies.
@@ -13,8 +14,8 @@ of an unreachable one must be rebuilt from other nodes. Each is rejected where t
 A departed name can be given to a node with an empty disk once it owns nothing (see `reuse_name`).
 
 An operation is stored in `Staged.args`, and after its commit in `Task.entries`, as four strings:
-by, weight, flags, dead. A fifth is the site, if there is one. For `replicas`, the weight is the
-count, and the node is a name that is derived from the site.
+by, weight, flags, dead. A fifth is the site, if there is one. For a setting of a site, the
+weight is its value, and the node is a name that is derived from the site.
 """
 
 from __future__ import annotations
@@ -39,11 +40,12 @@ from dynamo.core.cluster.items import (
     REPLICAS_MAX,
     DesiredStatus,
 )
-from dynamo.core.cluster.releases import GROUPS, SINCE, SITES, Releases
+from dynamo.core.cluster.releases import GROUPS, SCATTER_WIDTH, SINCE, SITES, Releases
 
 NAME_REUSE = 2  # the feature level that it needs
-OP_KINDS = ("join", "leave", "remove", "replace", "reweight", "replicas")
-SITE_PREFIX = "replicas."  # followed by a site, this is the node of a `replicas` operation
+# The operations on a site, and the field of its `ReplicationFactor` that each one sets.
+SITE_SETTINGS = {"replicas": "n", "scatter-width": "scatter_width"}
+OP_KINDS = ("join", "leave", "remove", "replace", "reweight", *SITE_SETTINGS)
 WEIGHT_MAX = 1 << 20
 NAMES_SHOWN = 6
 
@@ -68,7 +70,7 @@ class MembershipOp(NamedTuple):
     weight: int = 0  # join, replace, reweight
     flags: int = 0  # remove, replace: FORCED, DISCARD
     unreachable: bool = False  # replace: `node` is unreachable, so it is removed
-    site: str = ""  # join, unless it is the first site; replicas
+    site: str = ""  # join, unless it is the first site; replicas, scatter-width
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -90,6 +92,8 @@ class MembershipOp(NamedTuple):
             report["site"] = self.site
         if self.kind == "replicas":
             report["replicas"] = self.weight
+        elif self.kind == "scatter-width":
+            report["scatter_width"] = self.weight
         elif self.weight:
             report["weight"] = self.weight
         if self.kind in ("remove", "replace"):
@@ -101,7 +105,7 @@ class MembershipOp(NamedTuple):
         """Map each affected node to "join", "leave", "remove" or "reweight"."""
         if self.kind == "replace":
             return {self.by: "join", self.node: "remove" if self.unreachable else "leave"}
-        return {} if self.kind == "replicas" else {self.node: self.kind}
+        return {} if self.kind in SITE_SETTINGS else {self.node: self.kind}
 
     def describe(self) -> str:
         """Describe the operation. Released CLIs parse the words "joins", "takes" and "leaves"."""
@@ -111,6 +115,8 @@ class MembershipOp(NamedTuple):
         if self.kind == "replicas":
             change = f"gets replication factor {self.weight}" if self.weight else "is retired"
             return f"the site {self.site} {change}"
+        if self.kind == "scatter-width":
+            return f"the site {self.site} gets scatter width {self.weight or 'unlimited'}"
         if self.kind == "leave":
             return f"{self.node} leaves"
         if self.kind == "remove":
@@ -137,10 +143,10 @@ def parse_op(kind: str, node: str, args: Iterable[str]) -> MembershipOp | None:
         op = MembershipOp(kind, node, by, int(weight), flag_bits, bool(unreachable), *site[:1])
     except ValueError:
         return None
-    if (op.site or kind == "replicas") and not SITE_NAME.fullmatch(op.site):
+    if (op.site or kind in SITE_SETTINGS) and not SITE_NAME.fullmatch(op.site):
         return None
-    if kind == "replicas":
-        return op if op.weight <= REPLICAS_MAX else None
+    if kind in SITE_SETTINGS:
+        return op if op.weight <= (REPLICAS_MAX if kind == "replicas" else NODES_MAX) else None
     weighs = kind in ("join", "replace", "reweight")
     if weighs and not 1 <= op.weight <= WEIGHT_MAX:
         return None
@@ -163,6 +169,8 @@ def requested_ops(
         raise Refusal(str(error)) from None
     if kind == "replicas":
         return [_replicas_op(site or _only_site(cluster, "SITE=COUNT"), body.get("replicas"))]
+    if kind == "scatter-width":
+        return [_width_op(site or _only_site(cluster, "--site"), body.get("scatter_width"))]
     if kind == "remove" and site:
         return _site_removal(site, body, cluster, state)
     op = requested_op(body, cluster, state)
@@ -190,7 +198,26 @@ def _replicas_op(site: str, count: Any) -> MembershipOp:
             f"a replication factor must be a whole number from 1 to {REPLICAS_MAX}, or 0 to "
             f"retire a site, not {count!r:.40}"
         )
-    return MembershipOp("replicas", SITE_PREFIX + site, weight=count, site=site)
+    return site_op("replicas", site, count)
+
+
+def _width_op(site: str, width: Any) -> MembershipOp:
+    if type(width) is not int or not 0 <= width <= NODES_MAX:
+        raise Refusal(
+            f"a scatter width must be a whole number from 1 to {NODES_MAX:,}, or 0 for no limit, "
+            f"not {width!r:.40}"
+        )
+    return site_op("scatter-width", site, width)
+
+
+def site_op(kind: str, site: str, value: int) -> MembershipOp:
+    """Return the operation that changes one of `SITE_SETTINGS`."""
+    return MembershipOp(kind, f"{kind}.{site}", weight=value, site=site)
+
+
+def site_setting(cluster: ClusterState, kind: str, site: str) -> int:
+    """Return the current value of one of `SITE_SETTINGS`."""
+    return int(getattr(cluster.factor(site), SITE_SETTINGS[kind]))
 
 
 def _site_removal(
@@ -257,8 +284,10 @@ def _known(cluster: ClusterState) -> dict[str, None]:
 
 def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = None) -> None:
     """Raise `Refusal` if the operation is invalid now. With `state`, also check liveness."""
-    if op.kind != "replicas":
+    if op.kind not in SITE_SETTINGS:
         _check_known(op.node, cluster)
+    elif op.node in cluster.records:
+        raise Refusal(f"the node name {op.node} is reserved for changes of the site {op.site}")
     _CHECKS[op.kind](op, cluster)
     if state is not None:
         _check_state(op, state)
@@ -291,22 +320,32 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
         )
     if name not in cluster.records:
         raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
-    if cluster.turn.grouped and Releases(cluster).level(name) < GROUPS:
+    releases = Releases(cluster)
+    if cluster.turn.grouped and releases.level(name) < GROUPS:
         raise Refusal(f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join")
-    if cluster.turn.has_sites and Releases(cluster).level(name) < SITES:
-        raise Refusal(f"{name} needs {SINCE[SITES]} or later to join this ring")
+    if releases.level(name) < (required := releases.required()):
+        raise Refusal(f"{name} needs {SINCE[required]} or later to join this ring")
 
 
 def check_sites_supported(cluster: ClusterState, joining: Iterable[str] = ()) -> None:
     """Raise `Refusal` unless every member, and every joining node, supports sites."""
-    if cluster.turn.has_sites:
+    _check_supported(cluster, SITES, "using sites or changing the replication factor", joining)
+
+
+def check_width_supported(cluster: ClusterState, joining: Iterable[str] = ()) -> None:
+    """Raise `Refusal` unless every member, and every joining node, supports a scatter width."""
+    _check_supported(cluster, SCATTER_WIDTH, "a scatter width", joining)
+
+
+def _check_supported(cluster: ClusterState, level: int, what: str, joining: Iterable[str]) -> None:
+    releases = Releases(cluster)
+    if releases.required() >= level:
         return
-    releases, what = Releases(cluster), "using sites or changing the replication factor"
-    if why := releases.why_unsupported(SITES, what, joining):
+    if why := releases.why_unsupported(level, what, joining):
         raise Refusal(why)
     if unknown := releases.unreported(joining):
         raise Refusal(
-            f"{what} needs {SINCE[SITES]} or later on every node, and {cluster.name} does not know "
+            f"{what} needs {SINCE[level]} or later on every node, and {cluster.name} does not know "
             f"the version of {', '.join(unknown)}: start or remove any that are down"
         )
 
@@ -344,12 +383,19 @@ def _check_site_unchanged(name: str, site: str, cluster: ClusterState) -> None:
 
 
 def _check_replicas(op: MembershipOp, cluster: ClusterState) -> None:
-    if op.node in cluster.records:
-        raise Refusal(f"the node name {op.node} is reserved for changes of the site {op.site}")
     if op.site not in cluster.sites.order and not op.weight:
         raise Refusal(f"unknown site {op.site!r}", "dynamo status")
     if cluster.factor(op.site).n == op.weight:
         raise Refusal(f"the replication factor of the site {op.site} is already {op.weight}")
+
+
+def _check_width(op: MembershipOp, cluster: ClusterState) -> None:
+    joining = [item.args[4:] for item in cluster.staged.values() if item.kind == "join"]
+    if op.site not in cluster.sites.order and (op.site,) not in joining:
+        raise Refusal(f"unknown site {op.site!r}", "dynamo status")
+    if cluster.factor(op.site).scatter_width == op.weight:
+        width = op.weight or "unlimited"
+        raise Refusal(f"the scatter width of the site {op.site} is already {width}")
 
 
 def _check_leave(op: MembershipOp, cluster: ClusterState) -> None:
@@ -402,6 +448,7 @@ _CHECKS = {
     "replace": _check_replace,
     "reweight": _check_reweight,
     "replicas": _check_replicas,
+    "scatter-width": _check_width,
 }
 
 

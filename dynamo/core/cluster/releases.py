@@ -30,8 +30,8 @@ from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
 # `SINCE` maps each level to its first release.
-LEVEL = 4
-SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0")
+LEVEL = 5
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0", "0.5.0")
 
 CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
@@ -39,6 +39,7 @@ GROUPS = 2  # keys can be in ordered groups
 RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node relays
 RESPONSE_DETAILS = 3  # a forwarding node passes on the response fields of DEGRADE and RESERVE
 SITES = 4  # the ring can have several sites, and change its replication factor
+SCATTER_WIDTH = 5  # a site can limit the peers of each node
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255
@@ -70,6 +71,8 @@ class Releases:
 
     def required(self) -> int:
         """Return the level below which nodes are locked out."""
+        if any(factor.scatter_width for factor in self._cluster.factors.values()):
+            return SCATTER_WIDTH
         turn = self._cluster.turn
         return SITES if turn.has_sites else GROUPS if turn.grouped else 0
 

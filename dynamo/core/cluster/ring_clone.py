@@ -65,7 +65,7 @@ def detach(
         implied = {first_site: ReplicationFactor(1, 0, 0, 0)}
         implied[source.first_site] = ReplicationFactor(1, source.n, 0, 1)
         for site, factor in (implied | _items(rows, "f")).items():
-            changes[f"f/{site}".encode()] = _encode(factor)
+            changes[f"f/{site}".encode()] = _encode(factor.fields)
         sites = {name: x.site or source.first_site for name, x in _items(rows, "w").items()}
     for name, host, client_port, peer_port, zone, weight in members:
         if name != me:  # each node writes its own record
