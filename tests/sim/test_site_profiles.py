@@ -1,4 +1,4 @@
-"""The profiles `replicas` and `sites`, and the checks that count per site."""
+"""The profiles `replicas`, `scatter` and `sites`, and the checks that count per site."""
 
 from collections import Counter
 from dataclasses import replace
@@ -20,6 +20,7 @@ from dynamo.sim.runs.profiles import PROFILES, short
     ("profile", "states"),
     [
         ("replicas", ["committed: replicas", "committed: abort", "fault wipe", "scan completed"]),
+        ("scatter", ["committed: scatter-width", "committed: join", "committed: leave"]),
         (
             "sites",
             [

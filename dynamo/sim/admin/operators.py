@@ -14,6 +14,7 @@ may reject a change, which then has no effect.
     abort          abort the last committed change
     rehouse N      lose a machine, and start an empty one with its name at another address
     replicas N...  change a site's replication factor to `weight`, and join these nodes with it
+    scatter-width  limit the peers of each node to `weight`; 0 removes the limit
     cut N...       cut these nodes off for a while, so that operators commit on both sides
     destroy        lose all machines of a site permanently, and remove the site by force
     wipe           lose all disks of a site; its nodes restart empty
@@ -112,6 +113,8 @@ class Operator:
             stages = [{"verb": "join", "node": name, **site} for name in outside]
             if verb == "replicas":
                 stages.append({"verb": verb, "replicas": weight, **site})
+        elif verb == "scatter-width":
+            stages = [{"verb": verb, "scatter_width": weight, **site}]
         elif verb == "reweight":
             stages = [{"verb": verb, "node": names[0], "weight": weight}]
         elif verb in ("replace", "relieve"):
@@ -215,6 +218,7 @@ class StepRunner:
             "rehouse": self._rehouse,
             "expel": self._isolate,
             "replicas": self._join,
+            "scatter-width": self._others_remain,
             "cut": self._cut,
             "destroy": self._destroy,
             "wipe": self._wipe,

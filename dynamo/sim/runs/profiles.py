@@ -15,6 +15,7 @@
     available   clients with `always_available`, in long network partitions and during ring changes
     hot         up to 128 concurrent writes to a few keys; odd seeds have no faults
     replicas    `membership`, in which operators also change the replication factor
+    scatter     `membership` in a larger ring, in which operators also limit the scatter width
     sites       two or three sites that are cut off, added, resized, retired, wiped and destroyed
 
 A profile is a function from a seed to a `Draw`.
@@ -477,6 +478,27 @@ def replicas(seed: int) -> Draw:
     )
 
 
+def scatter(seed: int) -> Draw:
+    """A ring with a scatter width, whose members change. In one seed of four, N does too."""
+    scenario, rng = membership(seed), random.Random(f"{seed}/scatter")
+    nodes, load_ms = rng.choice((6, 7, 8)), 5_000
+    config = replace(scenario.config, r=0, w=0, partitions=rng.choice((8, 16)), gossip_ms=200)
+    generator = ring_changes.StepGenerator(rng, [f"n{i + 1}" for i in range(nodes)], load_ms, 4)
+    generator.draw()
+    if seed % 4 == 0:
+        generator.draw_replicas()
+    return replace(
+        scenario,
+        profile="scatter",
+        nodes=nodes,
+        config=replace(config, ids_max=500_000),
+        steps=generator.draw_scatter_widths(),
+        habits=tuple(_varied_client(rng, config, "") for _ in range(3)),
+        load_ms=load_ms,
+        drift=(),
+    )
+
+
 VARIED_ACTIONS = (
     *("blind", "auto", "remove", "cold", "chain", "churn", "borrow", "change", "extend", "count"),
     *("tag", "fill", "last", "guard", "row", "range", "session"),
@@ -561,6 +583,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "available": available,
     "hot": hot,
     "replicas": replicas,
+    "scatter": scatter,
     "sites": sites,
 }
 
