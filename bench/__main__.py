@@ -16,6 +16,7 @@ from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
+from bench.scale import scatter
 from bench.scale import suite as scale
 from bench.sites import suite as sites
 from dynamo import DynamoError
@@ -33,7 +34,7 @@ OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
-    "hot": hot_keys, "sites": sites,
+    "hot": hot_keys, "sites": sites, "scatter": scatter,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

@@ -16,6 +16,7 @@ from bench.load import hot_keys
 from bench.load.measure import Setup
 from bench.micro import client_overhead, components
 from bench.peers import suite as peers
+from bench.scale import scatter
 from bench.scale import suite as scale
 from bench.sites import suite as sites
 
@@ -155,6 +156,16 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add = command("scale", "measure cost by ring size and data size", scale.Config, common)
     add("--nodes", listed(number(1, 24)), "ring sizes, each measured with the first key count")
     add("--keys", listed(KEYS), "key counts, each measured with the first ring size")
+
+    about = "measure CPU time, rebuild time and the risk of data loss by scatter width"
+    add = command("scatter", about, scatter.Config, f"--durability --size --in-flight {OUTPUT}")
+    add("--base", str, "the checkout of the first ring, which has no limit (default: this one)")
+    add("--nodes", number(5, 24), "number of nodes")
+    add("--widths", listed(number(0, 23)), "scatter widths of the other rings; 0 is no limit")
+    add("--puts", number(1, 5_000_000), "puts in each measurement")
+    add("--pairs", number(1, 200), "rounds of alternating measurements")
+    add("--rebuilds", number(0, 20), "nodes to replace in each ring, before one is removed")
+    add("--transfer-kib-s", number(1, 1 << 20), "each node's transfer limit during a rebuild")
 
 
 def _fault_commands(command: Callable[..., Command]) -> None:
