@@ -8,6 +8,7 @@ log_events   log messages for core events and membership changes
 timing       request counts and latencies
 metrics      node metrics, which `exposition` formats for Prometheus
 http_process manages the HTTP process, which is implemented in `web`
+cache_table  invalidates the read caches of a one-node local ring's clients
 logs         structured logging to stderr
 main         startup, shutdown and exit codes
 """

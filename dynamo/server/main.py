@@ -37,7 +37,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import NoReturn
+from typing import NoReturn, cast
 
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
@@ -45,6 +45,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
+from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import ConfigError, Settings, load
 from dynamo.server.discovery import Discovery
@@ -150,17 +151,11 @@ def _run(
     if settings.key is not None:
         os.umask(0o077)  # keep the store and audit log private to this user
     http = HttpProcess(settings.name, settings.metrics) if settings.metrics is not None else None
-    store = memory or open_store(
-        settings.data_dir,
-        settings.durability,
-        settings.label,
-        settings.name,
-        interval_ms=settings.interval_ms,
-        monotonic=time.monotonic,
-    )
+    store = memory or _open_store(settings)
     for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED):  # they hold old tables
         shutil.rmtree(settings.data_dir / left, ignore_errors=True)
-    node = _make_node(settings, store)
+    table = _cache_table(settings)
+    node = _make_node(settings, store, table)
     settings = replace(settings, config=node.config)
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
@@ -178,6 +173,8 @@ def _run(
         return backup.begin(store, settings, path, into, contents)
 
     def close(linger_ms: int) -> None:
+        if table is not None:
+            table.close()
         if http is not None:
             http.close()
         server.close(linger_ms)
@@ -195,7 +192,7 @@ def _run(
         raise
     if settings.key is not None:
         logs.open_audit_log(settings.data_dir / "audit.log", settings.name)
-    was_duplicate = _loop(settings, store, node, server, lifecycle)
+    was_duplicate = _loop(settings, store, node, server, lifecycle, table)
     if lifecycle.moved:
         log.warning("this node's IP address has changed: listening on the new one")
         close(0)
@@ -213,7 +210,12 @@ def _run(
 
 
 def _loop(
-    settings: Settings, store: Store, node: Node, server: Server, lifecycle: Lifecycle
+    settings: Settings,
+    store: Store,
+    node: Node,
+    server: Server,
+    lifecycle: Lifecycle,
+    table: CacheTable | None,
 ) -> bool:
     """Serve until stopped. Return True if this process was a duplicate and must now restart."""
     replica = node.replica
@@ -230,6 +232,8 @@ def _loop(
 
     def between_turns(now_ms: int) -> bool:
         reclaimer.poll(now_ms)
+        if table is not None:
+            table.update(node.cluster, now_ms)
         return lifecycle.is_over(now_ms)
 
     _tune_gc()
@@ -240,7 +244,26 @@ def _loop(
     return node.duplicates.should_restart(monotonic_ms())
 
 
-def _make_node(settings: Settings, store: Store) -> Node:
+def _open_store(settings: Settings) -> Store:
+    return open_store(
+        settings.data_dir,
+        settings.durability,
+        settings.label,
+        settings.name,
+        interval_ms=settings.interval_ms,
+        monotonic=time.monotonic,
+    )
+
+
+def _cache_table(settings: Settings) -> CacheTable | None:
+    """Return the table for client caches, if `dynamo.local` has asked for one."""
+    path = os.environ.get(PATH_VARIABLE)
+    return CacheTable(Path(path), settings.client.port) if path else None
+
+
+def _make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
+    if table is not None:
+        store = cast(Store, InvalidatingStore(store, table))
     rng = random.Random(os.urandom(16))
     config = fixed_settings.with_stored_n(settings.config, dict(store.scan(RING)))
     for mismatch in fixed_settings.mismatches(settings.config, config):
