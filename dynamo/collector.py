@@ -25,10 +25,13 @@ EVENTS = {
     "late": "Responses that arrived after their request had ended",
     "malformed": "Malformed frames and responses",
     "degraded": "Reads and writes that succeeded without a quorum, with always_available",
+    "cache_hits": "Reads served from the cache, with cache=True",
+    "cache_misses": "Reads that the cache passed to the node, with cache=True",
 }
 GAUGES = {
     "in_flight": "Requests in flight",
     "queued_bytes": "Bytes of keys and values in requests in flight",
+    "cache_bytes": "Memory used by the cache, with cache=True",
 }
 
 
@@ -68,8 +71,9 @@ def _families(metrics: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, st
     yield "dynamo_client_request_seconds", "histogram", "Request latency", spans
     for kind, names in (("counter", EVENTS), ("gauge", GAUGES)):
         for event, about in names.items():
-            samples: Samples = [[{"client": name}, metrics[event]] for name, metrics in clients]
-            yield f"dynamo_client_{event}", kind, about, samples
+            samples: Samples = [[{"client": name}, x[event]] for name, x in clients if event in x]
+            if samples:
+                yield f"dynamo_client_{event}", kind, about, samples
     yield from _nodes(clients)
 
 

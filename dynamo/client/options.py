@@ -25,6 +25,8 @@ from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 
 CONTEXT_BYTES_DEFAULT = 128 << 20
+CACHE_BYTES_DEFAULT = 32 << 20
+CACHE_OPTIONS = ("cache", "max_cache_bytes")  # only for the clients of a local ring
 DEFAULT_PORT = 7001
 DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 
@@ -264,6 +266,11 @@ PER_VIEW = (
 
 
 def _unknown(name: str, known: list[str]) -> ConfigurationError:
+    if name in CACHE_OPTIONS:
+        return ConfigurationError(
+            f"{name} is an option only of dynamo.local(nodes=1).client(), and of web backends "
+            "whose location is a directory"
+        )
     close = get_close_matches(name, known, 1, 0.5)
     guess = f"; did you mean {close[0]!r}?" if close else "."
     return ConfigurationError(f"unknown option {name!r}{guess} Options are: {', '.join(known)}")
@@ -287,6 +294,13 @@ def take_codec(given: dict[str, Any]) -> Any:
     "pickle" stays in the options, so that opting in covers every bucket of the client.
     """
     return "pickle" if given.get("codec") == "pickle" else given.pop("codec", None)
+
+
+def take_cache_options(given: dict[str, Any]) -> tuple[bool | None, int]:
+    """Remove and return the keywords `cache`, or None if it is not set, and `max_cache_bytes`."""
+    cache, size = (given.pop(name, None) for name in CACHE_OPTIONS)
+    size = CACHE_BYTES_DEFAULT if size is None else _count("max_cache_bytes", size)
+    return _maybe_flag("cache", cache), size
 
 
 def for_view(options: Options, given: Mapping[str, Any]) -> Options:

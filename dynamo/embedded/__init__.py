@@ -2,6 +2,7 @@
 
 Start with `ring` (the public operations), then `lifecycle` (opening, sharing and closing) and
 `supervisor` (restarting crashed nodes). Tests and benchmarks run single nodes with `processes`.
+`read_cache` and `caching_driver` implement `client(cache=True)`.
 The package is not named `local`, because that would shadow the function.
 """
 

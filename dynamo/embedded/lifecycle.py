@@ -296,6 +296,10 @@ class RingLifecycle:
 
     # --- node processes
 
+    def _launch(self, name: str) -> None:
+        """Start a node's process. Only a node that is alone supports client caches."""
+        self._processes[name].launch(self._config_of(name), is_alone=self.nodes == [name])
+
     def _launch_all(self) -> None:
         self._processes.clear()
         ports = [port for x in self._entries.values() for port in (x.client_port, x.peer_port)]
@@ -309,7 +313,7 @@ class RingLifecycle:
         first = [name for name, entry in self._entries.items() if has_secret or entry.founder]
         for names in (first, [name for name in self._entries if name not in first]):
             for name in names:
-                self._processes[name].launch(self._config_of(name))
+                self._launch(name)
             for name in names:
                 self._processes[name].await_serving()
 
@@ -319,7 +323,7 @@ class RingLifecycle:
             process = self._add_process(
                 entry._replace(client_port=client_port, peer_port=peer_port)
             )
-            process.launch(self._config_of(entry.name))
+            self._launch(entry.name)
             try:
                 return process.await_serving()
             except PortTaken:
@@ -339,7 +343,7 @@ class RingLifecycle:
             if process.running or not has_crashed(directory):
                 return
             log.warning("node %s crashed; restarting it (see %s)", name, directory / "node.log")
-            process.launch(self._config_of(name))
+            self._launch(name)
             process.await_serving()
             if self._is_partitioned:
                 self._apply_faults([name])

@@ -25,6 +25,7 @@ from typing import IO, Any
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
 from dynamo.net.addresses import Address
+from dynamo.server.cache_table import PATH_VARIABLE
 
 START_S = 60.0
 STOP_S = 20.0
@@ -37,11 +38,13 @@ PORT_LOW = 10_000
 _COMMAND = ("-P", "-m", "dynamo", "node", "start", "--exit-with-stdin")
 # Exists from when a node first serves until it is stopped on purpose.
 RUN_FILE = "node.run"
+CACHE_FILE = "node.cache"  # see `server.cache_table`
 # These would change a node's settings, or let it talk to systemd as the application.
 _NOT_INHERITED = (
     "DYNAMO_NODE_",
     "DYNAMO_CLUSTER_",
     "DYNAMO_TUNING_",
+    PATH_VARIABLE,
     "PYTHONOPTIMIZE",
     "NOTIFY_SOCKET",
     "WATCHDOG_",
@@ -92,8 +95,11 @@ class NodeProcess:
 
     # --- lifecycle
 
-    def launch(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
+    def launch(self, sections: Mapping[str, Mapping[str, Any]], is_alone: bool = False) -> None:
         """Write the configuration and start the process, without waiting for it."""
+        environ = _environment() | {"DYNAMO_RUN_FILE": str(self._directory / RUN_FILE)}
+        if is_alone:
+            environ[PATH_VARIABLE] = str(self._directory / CACHE_FILE)
         self._directory.mkdir(parents=True, exist_ok=True)
         file = self._directory / "node.toml"
         file.write_text(self._toml(sections), "utf-8")
@@ -113,7 +119,7 @@ class NodeProcess:
                     stdin=stdin,
                     stdout=subprocess.PIPE,
                     stderr=log,
-                    env=_environment() | {"DYNAMO_RUN_FILE": str(self._directory / RUN_FILE)},
+                    env=environ,
                     pass_fds=[held],
                     # Ctrl-C signals the foreground process group. Keep the node out of it, so that
                     # the application decides what happens to the ring.

@@ -17,29 +17,36 @@ from __future__ import annotations
 import time
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from dynamo.admin.progress import wait_until
 from dynamo.admin.ring_change import RingChange
 from dynamo.client.calls.node_requests import majority_state
-from dynamo.client.options import Seconds, as_seconds
+from dynamo.client.calls.view import View
+from dynamo.client.deadlines import now_ms
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.options import Seconds, as_seconds, take_cache_options
 from dynamo.core.admin import lag_reports
 from dynamo.core.base.config import check_site_name
-from dynamo.embedded import layout
+from dynamo.embedded import caching_driver, layout
 from dynamo.embedded.layout import NodeEntry
 from dynamo.embedded.lifecycle import RingLifecycle
-from dynamo.embedded.processes import NodeFailed, NodeProcess
+from dynamo.embedded.pidfile import until
+from dynamo.embedded.processes import CACHE_FILE, NodeFailed, NodeProcess
+from dynamo.embedded.read_cache import ReadCache
+from dynamo.server.cache_table import TableReader
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
     from dynamo.client.api.blocking import Client
-    from dynamo.client.drivers.asyncio_driver import AsyncioDriver
-    from dynamo.client.drivers.thread_driver import BlockingDriver
+
+V = TypeVar("V", bound=View[Any])
 
 CHANGE_S = 120.0
 DETECTION_S = 10.0  # time allowed for the other nodes to detect that one has exited
+TABLE_S = 2.0  # time allowed for a node to replace its cache table
 
 
 # Keeps a ring alive while its client or buckets exist, as in `dynamo.local(path="data").client()`.
@@ -106,25 +113,60 @@ class Ring(RingLifecycle):
         return f"dynamo://{self._process(name).client}"
 
     def client(self, via: str | None = None, **options: Any) -> Client:
-        """A blocking client. With `via`, it uses only that node, and with `site=`, that site."""
+        """A blocking client. With `via`, it uses only that node, and with `site=`, that site.
+
+        With `cache=True`, it serves repeated reads from up to `max_cache_bytes` of memory, and they
+        are never stale. That raises ConfigurationError unless the ring has exactly one node.
+        """
         from dynamo.client.api.blocking import connect
 
-        client = connect(self._client_url(via, options), **options)
-        self._adopt(client._driver, via)
-        return client
+        return self._connect(connect, via, options)
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
-        """An asyncio client. With `via`, it uses only that node, and with `site=`, that site."""
+        """An asyncio client, with the arguments of `client`."""
         from dynamo.client.api.aio import connect_async
 
-        client = connect_async(self._client_url(via, options), **options)
-        self._adopt(client._driver, via)
+        return self._connect(connect_async, via, options)
+
+    def _connect(
+        self,
+        connect: Callable[..., V],
+        via: str | None,
+        options: dict[str, Any],
+        caches_by_default: bool = False,
+    ) -> V:
+        cache, cache_bytes = take_cache_options(options)
+        if cache:
+            self._check_cache_support()
+        client = connect(self._client_url(via, options), **options)
+        _used_by[client._driver] = self
+        if via is None:
+            client._driver.discover_with(self._discover)
+        if cache or (cache is None and caches_by_default and len(self.nodes) == 1):
+            caching_driver.attach(client, ReadCache(self._cache_table, cache_bytes))
         return client
 
-    def _adopt(self, core: BlockingDriver | AsyncioDriver, via: str | None) -> None:
-        _used_by[core] = self
-        if via is None:
-            core.discover_with(self._discover)
+    @property
+    def _cache_table(self) -> Path:
+        return self.path / self.nodes[0] / CACHE_FILE
+
+    def _check_cache_support(self) -> None:
+        """Raise ConfigurationError unless the ring has one node, which is down or has a table."""
+        if len(self.nodes) != 1:
+            raise ConfigurationError(
+                f"cache=True needs a ring of one node, but this ring has {len(self.nodes)}",
+                hint="Omit cache=True, or use dynamo.local(nodes=1)",
+            )
+        name, table = self.nodes[0], TableReader(self._cache_table)
+        if not until(
+            lambda: bool(table.token(b"", now_ms())) or name not in self._reachable(), TABLE_S
+        ):
+            raise ConfigurationError(
+                f"cache=True needs support from {name}, which runs a release before 0.5.0, is "
+                "draining, has or started with other nodes, or cannot write and lock "
+                f"{self._cache_table}",
+                hint="Omit cache=True, or close the ring in every process and open it again",
+            )
 
     def _client_url(self, via: str | None, options: dict[str, Any]) -> str:
         options.setdefault("key", "")  # ignore DYNAMO_KEY: local rings have no authentication
@@ -163,7 +205,7 @@ class Ring(RingLifecycle):
             process = self._process(name)
             runs = process.running
             if not runs:
-                process.launch(self._config_of(name))
+                self._launch(name)
         if runs:
             return self.resume(name)
         process.await_serving()

@@ -43,6 +43,9 @@ RENAMED = {
 REPLACED = {
     "with kv.batch()": "async with kv.batch()",
     "._started()": "",
+    # A hit must let other tasks run, which the driver does.
+    "        if r is pr is sites is sloppy is timeout is None "
+    "and (hit := self._hit(key, default)):\n            return hit[0]\n": "",
     "    DELETE_ALL,\n": "    DELETE_ALL,\n    Unsupported,\n",
 }
 DOCSTRINGS = {

@@ -34,10 +34,11 @@ from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, View
+from dynamo.client.causality.callers import Callers
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Codec, Coder
-from dynamo.client.errors import WrongType
+from dynamo.client.errors import KeyMissing, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
 from dynamo.client.origin import failure_logger
@@ -110,6 +111,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too few
         replicas respond.
         """
+        if r is pr is sites is sloppy is timeout is None and (hit := self._hit(key, default)):
+            return hit[0]
         options = ReadArgs(r, pr, sloppy, timeout, sites)
         return self._driver.run(operations.get(self._calls, key, default, options, merge))
 
@@ -547,7 +550,17 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
     # --- dict-style access --------------------------------------------------------------------
 
+    def _hit(self, key: Key, default: Any, records: bool = True) -> tuple[Any] | None:
+        """Return the result of a plain `get` if the client's cache has it."""
+        callers: Callers = self._calls.callers  # type: ignore[assignment]
+        cached_get = callers.cached_get
+        return None if cached_get is None else cached_get(self._calls, key, default, records)
+
     def __getitem__(self, key: Key) -> T:
+        if hit := self._hit(key, MISSING):
+            if hit[0] is MISSING:
+                raise KeyMissing(f"{key!r} has no value", op="get", key=key)
+            return cast(T, hit[0])
         return cast(T, self._driver.run(operations.get_item(self._calls, key)))
 
     def __setitem__(self, key: Key, value: T) -> None:

@@ -35,7 +35,7 @@ R = TypeVar("R")
 class Callers:
     """The threads and tasks that use one client, and their contexts."""
 
-    __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "loop", "shared")
+    __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "cached_get", "loop", "shared")
 
     def __init__(self) -> None:
         self.shared = SharedContexts(reset_on_fork(threading.RLock()))
@@ -44,6 +44,8 @@ class Callers:
         self._tasks: dict[int, tuple[ref[Any], CallerContexts]] = {}
         self._modules = 0  # len(sys.modules) at the last check for frameworks
         self.loop: Any = None  # the event loop, if all callers share one
+        # With `cache=True`: `ReadCache.get`, which serves a get and records its context.
+        self.cached_get: Callable[[Any, Any, Any, bool], tuple[Any] | None] | None = None
         _hook()
 
     def current_cache(self) -> ContextCache:
