@@ -74,8 +74,11 @@ class Cache:
         return self._prefix + raw
 
     def get(self, key: str) -> bytes | None:
+        bucket, stored = self._bucket, self._key(key)
+        if hit := bucket._hit(stored, None, records=False):  # a scope would cost as much as the hit
+            return cast("bytes | None", hit[0])
         with request():
-            return self._bucket.get(self._key(key))
+            return bucket.get(stored)
 
     def has(self, key: str) -> bool:
         return self._key(key) in self._bucket

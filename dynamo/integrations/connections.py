@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote, urlsplit, urlunsplit
 from weakref import WeakValueDictionary
 
-from dynamo.client.api.aio import AsyncBucket, AsyncClient
-from dynamo.client.api.blocking import Bucket, Client
+from dynamo.client.api.aio import AsyncBucket, AsyncClient, connect_async
+from dynamo.client.api.blocking import Bucket, Client, connect
 from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import (
@@ -27,6 +27,7 @@ from dynamo.client.options import (
     for_view,
     parse_url,
     resolve,
+    take_cache_options,
     with_keywords,
 )
 from dynamo.client.origin import ForkCounter, after_atexit, reset_on_fork
@@ -74,7 +75,13 @@ class Location:
                 f"expected a URL, a directory or a blocking client's bucket, not {store!r:.60}"
             )
         given = {name: value for name, value in (options or {}).items() if value is not None}
+        cache, cache_bytes = take_cache_options(given)
+        is_directory = isinstance(self._target, str) and not _is_address(self._target)
+        if cache and not is_directory:
+            raise ConfigurationError("cache=True needs a directory as the location")
         with_keywords(Options(), given)
+        if is_directory:
+            given |= {"cache": cache, "max_cache_bytes": cache_bytes}
         self.bucket = given.pop("bucket", self.bucket)
         if isinstance(store, Bucket):
             for_view(Options(), given)  # its connection options cannot be changed
@@ -121,9 +128,11 @@ class Location:
     def _connect(self, target: str, kind: type[Client | AsyncClient]) -> Any:
         if _is_address(target):
             return kind(resolve(target, os.environ, self._connection_options))
-        ring = _embedded(target)
-        connect = ring.client if kind is Client else ring.async_client
-        return connect(timeout=DIRECTORY_TIMEOUT_S, **self._connection_options)
+        options = {"timeout": DIRECTORY_TIMEOUT_S, **self._connection_options}
+        create = connect if kind is Client else connect_async
+        return _embedded(target)._connect(
+            create, options.pop("via", None), options, caches_by_default=True
+        )
 
 
 def web_view(client: V, bucket: str, options: ClientOptions) -> V:

@@ -12,7 +12,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dynamo.client.encoding.pickling import decode, encode
 from dynamo.client.errors import ConfigurationError
-from dynamo.client.options import Options, with_keywords
+from dynamo.client.options import CACHE_OPTIONS, Options, with_keywords
 from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import ClientOptions, Store, joined
@@ -160,7 +160,8 @@ def _client_options(options: ClientOptions) -> ClientOptions:
     known = {}
     for name, value in options.items():
         try:
-            with_keywords(Options(), {name: None})  # checks only the name
+            if name not in CACHE_OPTIONS:
+                with_keywords(Options(), {name: None})  # checks only the name
         except ConfigurationError as error:
             warnings.warn(f"the cache ignores {name!r} in OPTIONS: {error}", stacklevel=1)
         else:
