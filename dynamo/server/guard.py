@@ -130,14 +130,15 @@ class Guard:
 
     def intercept(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Answer | None:
         """The response to an unauthorized request or a RIGHTS query, or None for the node's."""
-        if holder is not None and type(message) is m.Status and message.what == reports.RIGHTS:
-            return m.StatusIs(message.req, msgspec.json.encode(key_report(holder.name, holder.key)))
         role = holder.missing_role(message) if holder is not None else "any"
-        name = holder.name if holder is not None else "a revoked key"
-        if not role:
-            if isinstance(message, (m.Change, m.Faults)):
-                self._audit(name, message)
+        if holder is not None and not role:
+            if type(message) is m.Status and message.what == reports.RIGHTS:
+                report = key_report(holder.name, holder.key)
+                return m.StatusIs(message.req, msgspec.json.encode(report))
+            if type(message) is m.Change or type(message) is m.Faults:
+                self._audit(holder.name, message)
             return None
+        name = holder.name if holder is not None else "a revoked key"
         self._stats["refused_requests"] += 1
         self._limited_log.log("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
         text = "this client's key was revoked" if holder is None else holder.denial(role)

@@ -251,7 +251,7 @@ class Peers:
         if now_ms >= self._next_check_ms:
             self._next_check_ms = now_ms + CHECK_MS
             self._reconnect_unresponsive(now_ms)
-        for queue in list(self._backlogged.values()):
+        for queue in list(self._backlogged.values()) if self._backlogged else ():
             queue.backlog.expire(now_ms)
             if not queue.backlog.frames:
                 del self._backlogged[queue.socket]
@@ -276,6 +276,8 @@ class Peers:
 
     def is_valid_sender(self, sender: str) -> bool:
         """Whether the sender's name is valid for a peer."""
+        if sender in self._boots:
+            return True
         return sender != self._cluster.name and NAME.fullmatch(sender) is not None
 
     def is_stale_boot(self, sender: str, boot: int, now_ms: int) -> bool:

@@ -15,7 +15,7 @@ losses.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import zmq
@@ -59,11 +59,11 @@ _PAYLOAD_SIZE: dict[type[Message], Callable[[Any], int]] = {
 }
 
 
-def batches(messages: list[Message]) -> Iterator[list[Message]]:
+def batches(messages: list[Message]) -> list[list[Message]]:
     """Split `messages` into lists of about BATCH_BYTES. A larger message gets its own list."""
     if len(messages) == 1:
-        yield messages
-        return
+        return [messages]
+    lists = []
     start = size = 0
     for index, message in enumerate(messages):
         message_size = OVERHEAD_BYTES
@@ -72,10 +72,10 @@ def batches(messages: list[Message]) -> Iterator[list[Message]]:
         elif (payload_size := _PAYLOAD_SIZE.get(type(message))) is not None:
             message_size += payload_size(message)
         if size + message_size > BATCH_BYTES and index > start:
-            yield messages[start:index]
+            lists.append(messages[start:index])
             start, size = index, 0
         size += message_size
-    yield messages[start:] if start else messages
+    return [*lists, messages[start:] if start else messages]
 
 
 class Backlog:

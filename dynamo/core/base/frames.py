@@ -40,6 +40,7 @@ NO_TAG = bytes(8)  # the cluster tag of a client that does not know its ring yet
 Frame = tuple[str, int, int, list[Any]]  # sender, boot, sent_ms, messages
 
 _HEAD = struct.Struct("<2sBBI")
+_HEAD_BYTES = _HEAD.size
 _encode = msgspec.msgpack.Encoder().encode
 # Errors that msgspec raises, including for a name that is not UTF-8 and for too deep nesting.
 _UNREADABLE = (ValueError, TypeError, RecursionError, MemoryError)
@@ -85,23 +86,30 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     An empty `tag` accepts any cluster, for a client's first connection. Raises `Malformed` if the
     frame is truncated, corrupt, invalid or from another cluster.
     """
-    if len(frame) < _HEAD.size:
+    body = frame[_HEAD_BYTES:]
+    crc = crc32(body)
+    if frame[:_HEAD_BYTES] != _HEAD.pack(MAGIC, VERSION, 0, crc):
+        _check_header(frame, crc, allowed)
+    decoders = _decoders.get(allowed) or _decoders_of(allowed)
+    try:
+        sender_tag, sender, boot, sent_ms, messages = decoders[0](body)
+    except _UNREADABLE:
+        sender_tag, sender, boot, sent_ms, messages = _decode_each(body, tag, allowed)
+    if tag and sender_tag != tag:
+        raise Malformed("frame from another cluster", reason="cluster")
+    return sender, boot, sent_ms, messages
+
+
+def _check_header(frame: bytes, body_crc: int, allowed: Kinds) -> None:
+    if len(frame) < _HEAD_BYTES:
         raise Malformed("shorter than a frame header", reason="short")
     magic, version, _, crc = _HEAD.unpack_from(frame)
     if magic != MAGIC:
         raise Malformed("not a dynamo frame", reason="foreign")
     if version != VERSION and not (VERSION < version <= SITES_VERSION and Claim in allowed):
         raise Malformed(f"protocol version {version}; this side speaks {VERSION}", reason="version")
-    body = frame[_HEAD.size :]
-    if crc32(body) != crc:
+    if crc != body_crc:
         raise Malformed("checksum mismatch", reason="checksum")
-    try:
-        sender_tag, sender, boot, sent_ms, messages = _decoders_of(allowed)[0](body)
-    except _UNREADABLE:
-        sender_tag, sender, boot, sent_ms, messages = _decode_each(body, tag, allowed)
-    if tag and sender_tag != tag:
-        raise Malformed("frame from another cluster", reason="cluster")
-    return sender, boot, sent_ms, messages
 
 
 def _decode_each(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, int, int, list[Any]]:
@@ -142,13 +150,16 @@ def unpack(packed: bytes | msgspec.Raw, allowed: Kinds) -> Any:
 
 def frame_tag(frame: bytes) -> bytes:
     """The cluster tag of a frame that `decode_frame` has accepted."""
-    tag: bytes = _decode_raw(frame[_HEAD.size :])[0]
+    tag: bytes = _decode_raw(frame[_HEAD_BYTES:])[0]
     return tag
 
 
 def only_claims(messages: list[Message]) -> bool:
     """Whether a frame has only claims. Its sender may be a clone and is not treated as the node."""
-    return bool(messages) and all(type(message) in (Claim, Origin) for message in messages)
+    for message in messages:
+        if type(message) is not Claim and type(message) is not Origin:
+            return False
+    return bool(messages)
 
 
 class _ClockOffset:

@@ -92,7 +92,9 @@ class RepairThrottle:
         """Record this step's longest client queuing delay, or -1 if there were no requests."""
         if wait_ms >= 0:
             self._last_request_ms = now_ms
-        self._wait_ms += (max(0, wait_ms) - self._wait_ms) / 16
+        else:
+            wait_ms = 0
+        self._wait_ms += (wait_ms - self._wait_ms) / 16
 
     def is_busy(self, now_ms: int) -> bool:
         """Whether there were recent client requests."""

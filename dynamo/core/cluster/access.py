@@ -78,7 +78,7 @@ class Rights:
 
     def may(self, role: str) -> bool:
         """Return whether a non-data role was granted, directly or through another role."""
-        return any(other in self._roles for other in _includers(role))
+        return not self._roles.isdisjoint(_includers(role))
 
     def covers(self, role: str, full: bytes) -> bool:
         """Return whether a data role was granted for a full key, or for all keys with a prefix."""
@@ -103,7 +103,7 @@ class Rights:
     def missing_role(self, message: Message) -> str:
         """Return the missing role for a client request, or "" if it is allowed."""
         asked = message.what if isinstance(message, m.Status) else ""
-        if isinstance(message, m.Get | m.Range | m.Wait):
+        if isinstance(message, (m.Get, m.Range, m.Wait)):
             role, full = READ, message.key
         elif isinstance(message, m.Put):
             role, full = DELETE if message.flags & TOMBSTONE else WRITE, message.key
