@@ -149,9 +149,11 @@ class Requests:
 
 
 def answer_alone(requests: Any, client: Any, asked: messages.Get, skey: bytes) -> bool:
-    """Serve a direct read. `requests` is a node, or anything else with its `serving` component."""
-    served: bool = requests.serving.serve_direct_read(client, asked, skey)
-    return served
+    """Serve a direct read. `requests` is a node, or anything else with its components."""
+    response = requests.serving.direct_read(asked)
+    if response is not None:
+        requests.replies.reply(client, response)
+    return response is not None
 
 
 def words(key: str | bytes, bucket: str | None) -> str:

@@ -89,6 +89,10 @@ class Admission:
     def __len__(self) -> int:
         return len(self._queue)
 
+    def is_limiting(self) -> bool:
+        """Whether a request that arrives alone might have to wait."""
+        return bool(self._per_s or self._queue)
+
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
         if messages >= MEASURED_MIN:

@@ -1,16 +1,14 @@
 """Waits for input on ZeroMQ sockets and file descriptors with few system calls.
 
 `zmq_poll` queries every socket before and after it blocks, at the cost of a `getpid` and a `poll`
-each. Here, a socket is queried only if its descriptor has signalled or it has been used since the
-last query. The latter is necessary because the descriptor is edge-triggered, and any operation on
-the socket can consume the edge.
+each. Here, a socket is queried only if it has been used since the last query. That is necessary
+because the descriptor is edge-triggered, and any operation on the socket can consume the edge.
 """
 
 from __future__ import annotations
 
 import select
 from collections.abc import Iterable
-from time import monotonic
 from typing import Any
 
 import zmq
@@ -22,7 +20,7 @@ EVENTS = int(zmq.EVENTS)
 class Poller:
     """Polls a fixed list of sources, each a ZeroMQ socket or a file descriptor."""
 
-    __slots__ = ("_poll", "_sources", "_unchecked")
+    __slots__ = ("_poll", "_sources", "_unchecked", "was_idle")
 
     def __init__(self, sources: Iterable[Any]) -> None:
         self._sources: dict[int, Any] = {x if type(x) is int else x.fileno(): x for x in sources}
@@ -31,6 +29,7 @@ class Poller:
             self._poll.register(descriptor, select.POLLIN)
         # Sockets that may have input although their descriptor is not readable.
         self._unchecked: set[Any] = {x for x in self._sources.values() if type(x) is not int}
+        self.was_idle = False  # the latest `wait` began with no input known to be waiting
 
     def mark_used(self, socket: Any) -> None:
         """Report a send on one of the sockets."""
@@ -45,25 +44,29 @@ class Poller:
         return False
 
     def wait(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
-        """Return the ready sources in order. `others` are further (socket, events) to wait for."""
+        """Return the ready sources in order. `others` are further (socket, events) to wait for.
+
+        A socket may be reported without input, after an internal event such as a new connection.
+        """
         if others:
             return self._wait_for_all(timeout_ms, others)
         unchecked = self._unchecked
-        for socket in tuple(unchecked):
-            self.has_input(socket)
-        began_s = monotonic()
-        signalled = dict(self._poll.poll(0 if unchecked else timeout_ms))
-        ready = []
-        for descriptor, source in self._sources.items():
-            if source in unchecked or (
-                descriptor in signalled and (type(source) is int or self.has_input(source))
-            ):
-                ready.append(source)
-        if signalled and not ready:  # an internal event, such as a new connection
-            return self._wait_for_all(max(0, timeout_ms - int((monotonic() - began_s) * 1000)), [])
+        if unchecked:
+            for socket in tuple(unchecked):
+                self.has_input(socket)
+        signalled = self._poll.poll(0 if unchecked else timeout_ms)
+        self.was_idle = not unchecked
+        if len(signalled) == 1 and not unchecked:
+            ready = [self._sources[signalled[0][0]]]
+        else:
+            descriptors = dict(signalled)
+            ready = [x for fd, x in self._sources.items() if fd in descriptors or x in unchecked]
+        for source in ready:
+            if type(source) is not int:
+                unchecked.add(source)
         return ready
 
     def _wait_for_all(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
-        sources = self._sources.values()
+        sources, self.was_idle = self._sources.values(), False
         self._unchecked.update([x for x in sources if type(x) is not int])
         return [x for x, _ in zmq.zmq_poll([(x, IN) for x in sources] + others, timeout_ms)]

@@ -37,7 +37,7 @@ from dynamo.server.guard import require_authentication
 from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from dynamo.server.loop import Server, monotonic_ms
 from tests.support.ports import port_ranges
-from tests.support.stub_node import STATUS, StubNode, from_client
+from tests.support.stub_node import STATUS, StubNode, direct_get, from_client
 
 pytestmark = pytest.mark.net
 
@@ -267,6 +267,18 @@ def test_unauthorized_request_never_reaches_the_core(rig: Rig) -> None:
     assert rig.node.seen == []
     client.send(from_client(msgspec.structs.replace(put, key=full_key(b"carts", b"7"))))
     rig.turn_until(lambda: rig.node.seen)
+
+
+def test_a_read_between_steps_needs_the_read_role(rig: Rig) -> None:
+    client = rig.client(rig.key_for("shop", ("read", "carts", "")))
+    assert rig.answer(client, STATUS).code == m.DENIED
+    for _ in range(5):
+        assert rig.answer(client, direct_get(full_key(b"users", b"ada"))).code == m.DENIED
+    assert rig.node.seen == []
+    while not client.poll(0):  # the stub node does not respond to a read in a step
+        client.send(from_client(direct_get(full_key(b"carts", b"7"))))
+        rig.turn_for(0.02)
+    assert type(frames.decode_frame(client.recv(), b"", m.TO_CLIENT)[3][0]) is m.GetOk
 
 
 def test_audit_log_records_denials_and_changes_but_no_secrets(

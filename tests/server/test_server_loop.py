@@ -32,7 +32,7 @@ from dynamo.server import peers as peers_module
 from dynamo.server.log_events import EVENT_MESSAGES
 from dynamo.server.loop import Server, StartError
 from dynamo.server.send_queues import batches
-from tests.support.stub_node import STATUS, StubNode, from_client, write_settings
+from tests.support.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
 pytestmark = pytest.mark.net
 
@@ -338,6 +338,42 @@ def test_requests_beyond_one_step_are_queued_in_order(
     rig.turn_until(lambda: len(rig.node.seen) == 26)
     assert [message.req for _, message, _ in rig.node.seen] == list(range(26))
     assert max(rig.node.steps) == 10
+
+
+def read_once(rig: Rig, client: zmq.Socket[bytes]) -> bool:
+    """Send a direct read, and return whether it was served without a step."""
+    rig.node.seen.clear()
+    client.send(from_client(direct_get(b"\1bk")))
+    rig.turn_until(lambda: rig.node.seen or client.poll(0))
+    return not rig.node.seen and type(rig.receive(client)[3][0]) is m.GetOk
+
+
+def test_a_read_between_steps_is_counted_and_timed(rig: Rig) -> None:
+    client, timing = rig.client(), rig.server._timing
+    while not read_once(rig, client):
+        pass  # it arrived together with the connection
+    assert timing.outcomes()["get", "ok"] == 1
+    assert sum(timing.durations()["get"].buckets) == 1
+
+
+@pytest.mark.parametrize("obstacle", ["rate limit", "due timer"])
+def test_reads_do_not_bypass_admission_or_timers(rig: Rig, obstacle: str) -> None:
+    if obstacle == "rate limit":
+        rig.server._admission = admission.Admission(1_000, loop.monotonic_ms())
+    else:
+        rig.node.next_due_ms = lambda: 0
+    client = rig.client()
+    assert not any(read_once(rig, client) for _ in range(10))
+
+
+def test_the_parts_of_a_multipart_frame_are_not_read_as_requests(rig: Rig) -> None:
+    client = rig.client()
+    while not read_once(rig, client):
+        pass
+    client.send_multipart([from_client(direct_get(b"\1bk", 1))] * 3)
+    client.send(from_client(STATUS))
+    assert rig.receive(client)[3] == [m.StatusIs(7, b"{}")]
+    assert rig.node.stats["refused_parts"] == 1
 
 
 # --- Sending ----------------------------------------------------------------------------------

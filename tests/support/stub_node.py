@@ -49,6 +49,11 @@ class StubNode:
         outbox, self.outbox = self.outbox, []
         return outbox
 
+    def read_between_steps(
+        self, now_ms: int, request: m.Get, sent_at_ms: int, wall_ms: int
+    ) -> m.GetOk | None:
+        return m.GetOk(request.req, b"", [], ["n1"]) if request.flags & m.DIRECT else None
+
     def next_due_ms(self) -> int:
         return self.now_ms + 10_000
 
@@ -67,6 +72,11 @@ def write_settings(tmp_path: Path, ports: list[int], faults: bool, tuning: str) 
         + member.format(2, *ports[2:])
     )
     return load(file, {})
+
+
+def direct_get(key: bytes, req: int = 16) -> m.Get:
+    """A read that the stub node responds to only between steps."""
+    return m.Get(req, 1_000, key, 0, 0, 0, 0, m.DIRECT)
 
 
 def from_client(*messages: m.Message, tag: bytes = bytes(8), sent_ms: int = 0) -> bytes:

@@ -6,6 +6,7 @@ A node that is not a replica of the key forwards the request to one (see `forwar
 from __future__ import annotations
 
 from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -27,6 +28,7 @@ from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.values.crdt import CRDT_TAG
 
@@ -47,12 +49,27 @@ class Dispatch:
         self._gossip = context.component(Gossip)
         self._writes = context.component(Writes)
         self._reads = context.component(Reads)
+        self._serving = context.component(Serving)
         self._pacer = context.component(CrdtPacer)
         self._releases = self._gossip.releases
 
     def on_request(self, client: Client, request: m.Put | m.Get, sent_at_ms: int) -> None:
         """PUT or GET from a client of this node."""
         self._begin(client, request, sent_at_ms, forwarded=False)
+
+    def direct_read(self, request: m.Get, waited_ms: int) -> m.GetOk | None:
+        """Return the response to a direct read, or None if `on_request` must handle it."""
+        if waited_ms >= request.timeout_ms or waited_ms >= self._config.timeout_ms_max:
+            return None
+        if self._cluster.closed is not None or (self._operations.pending and self._is_overloaded()):
+            return None
+        try:
+            self._check_key(request.key)
+            if self._cluster.properties:
+                request = cast(m.Get, self._with_bucket_defaults(request))
+        except Rejected:
+            return None
+        return self._serving.direct_read(request)
 
     def on_forward(self, sender: str, message: m.Forward, sent_at_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""
@@ -108,13 +125,17 @@ class Dispatch:
 
     def check_load(self) -> None:
         """Raise `Rejected` if this node has too many operations in flight."""
-        config, pending = self._config, len(self._operations.pending)
-        if (
-            pending >= config.pending_ops_max
-            or self._operations.bytes_held >= config.pending_bytes_max
-        ):
+        if self._is_overloaded():
             self._stats["overloaded"] += 1
+            pending = len(self._operations.pending)
             raise Rejected(OVERLOADED, f"{self._me} has {pending} operations in flight")
+
+    def _is_overloaded(self) -> bool:
+        config, operations = self._config, self._operations
+        return (
+            len(operations.pending) >= config.pending_ops_max
+            or operations.bytes_held >= config.pending_bytes_max
+        )
 
     def check_groups(self) -> None:
         """Raise `Rejected` unless every member supports groups."""
@@ -134,6 +155,9 @@ class Dispatch:
 
     def _admit(self, key: bytes) -> None:
         self.check_load()
+        self._check_key(key)
+
+    def _check_key(self, key: bytes) -> None:
         config = self._config
         if 2 < len(key) <= config.key_bytes_max and 0 < key[0] < len(key) - 1 <= BUCKET_BYTES_MAX:
             return  # a short plain key is valid without being split

@@ -176,12 +176,13 @@ class Reads:
     def start(self, client: Client, request: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
-        storage_key = ring.storage_key(key, self._table.partitions)
         if flags & DIRECT:
-            if not forwarded and self._serving.serve_direct_read(client, request, storage_key):
+            if not forwarded and (response := self._serving.direct_read(request)) is not None:
+                self.replies.reply(client, response)
                 return
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
+        storage_key = ring.storage_key(key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
         ownership, local = self._table.ownerships[partition], self._routing.local(partition)
         owners = local.readers

@@ -33,7 +33,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, response_values
+from dynamo.core.coordinator.requests import response_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import resolve_level
@@ -135,20 +135,21 @@ class Serving:
         )
         self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
 
-    def serve_direct_read(self, client: Client, request: m.Get, storage_key: bytes) -> bool:
-        """Serve a direct read from the local replica. Returns False if it cannot count.
+    def direct_read(self, request: m.Get) -> m.GetOk | None:
+        """Return the local replica's response to a direct read, or None if it cannot count.
 
         The client queries the other replicas itself. No merge is needed if their checksums and
         epochs match.
         """
+        storage_key = ring.storage_key(request.key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
         ownership, replica = self._table.ownerships[partition], self._replica
         local = self._table.local(partition)
         if self._me not in local.readers or local.refusal or request.pr or request.sites:
-            return False
+            return None
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):
-            return False
+            return None
         needed = resolve_level(request.r, local.default_r, len(local.readers))
         part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
@@ -162,7 +163,4 @@ class Serving:
             values = response_values(visible)
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
         checksum = record[:CHECKSUM_BYTES]
-        self._replies.reply(
-            client, m.GetOk(request.req, context, values, [self._me], part, checksum, identical)
-        )
-        return True
+        return m.GetOk(request.req, context, values, [self._me], part, checksum, identical)

@@ -404,8 +404,10 @@ class World:
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         outbox: list[tuple[Any, Message]] = []
         try:
-            outbox = node.prepare(clock_ms, inbox, now_ms + host.wall_ms)
-            outbox += node.commit()
+            outbox = _single_read(node, clock_ms, inbox, now_ms + host.wall_ms)
+            if not outbox:
+                outbox = node.prepare(clock_ms, inbox, now_ms + host.wall_ms)
+                outbox += node.commit()
         except (SimulatedCrash, StoreError) as error:
             if outbox:
                 self.mark("died with messages ahead")
@@ -633,3 +635,16 @@ class World:
     def unsettled(self) -> tuple[str, str]:
         """Return the invariant id and reason why the ring has not converged, or ("", "")."""
         return unsettled(self, self.running)
+
+
+def _single_read(
+    node: Node, now_ms: int, inbox: list[tuple[Any, Message, int]], wall_ms: int
+) -> list[tuple[Any, Message]]:
+    """Serve a read that arrives alone without a step if possible, as the server does."""
+    if len(inbox) == 1:
+        client, request, sent_at_ms = inbox[0]
+        if type(request) is m.Get and type(client) is bytes and now_ms < node.next_due_ms():
+            response = node.read_between_steps(now_ms, request, sent_at_ms, wall_ms)
+            if response is not None:
+                return [(client, response)]
+    return []
