@@ -9,7 +9,6 @@ import itertools
 import random
 import subprocess
 import sys
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +18,7 @@ from dynamo.client import errors
 from dynamo.client.calls.batch import BATCH_OPS, BATCH_OPS_MIN, GROWS_EVERY, stream
 from dynamo.client.options import Options
 from dynamo.client.protocol.budget import RETRIES
+from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.params import GetParams, PutParams
@@ -34,6 +34,11 @@ from tests.support.client_fakes import TAG, failed, ring_is
 MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns no partitions
 A1, A2, A3, A4 = (f"{host}:{port}" for _, host, port in MEMBERS)
 KEY = full_key(b"default", b"cart")
+
+
+class NoDirectReads(DirectReads):
+    def replicas(self, op, ring, owners):
+        return ()
 
 
 class EngineHarness:
@@ -52,7 +57,7 @@ class EngineHarness:
         """
         self.session = Engine(seeds, random.Random(1), **options)
         if not direct:
-            self.session._direct = SimpleNamespace(ask=lambda now_ms, op: False)
+            self.session._direct = self.session.single._direct = NoDirectReads(self.session)
         self.now = 1_000
         self.refusing: list[str] = []  # addresses without a connection
         if ring:

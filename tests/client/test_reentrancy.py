@@ -50,7 +50,7 @@ def test_a_handler_can_use_the_client_at_any_line_of_a_call():
     assert next(count) > 300
 
 
-@pytest.mark.parametrize("function", ["_submit", "_lead", "_receive", "_leave"])
+@pytest.mark.parametrize("function", ["_submit", "_lead", "_receive", "_poll_nodes", "_resign"])
 def test_a_handler_can_close_the_client(function):
     closes = []
 
@@ -68,7 +68,11 @@ def test_a_handler_can_close_the_client(function):
 
 @pytest.mark.parametrize(
     ("function", "timeout", "outcome"),
-    [("_lead", 10, type(None)), ("_submit", 0.1, dynamo.DeadlineExceeded)],
+    [
+        ("_select", 10, type(None)),
+        ("_poll_nodes", 10, type(None)),
+        ("_submit", 0.1, dynamo.DeadlineExceeded),
+    ],
 )
 def test_a_handler_can_wait_for_a_call_in_another_thread(function, timeout, outcome):
     values = []

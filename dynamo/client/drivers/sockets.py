@@ -6,6 +6,9 @@ Both drivers use the same methods, from one thread at a time:
     arrived(a)   receive from the socket for address `a`, whose descriptor is readable
     tick()       run due timers
 
+The blocking driver has shortcuts for a single call: `send_single` and `receive_single`. The latter
+leaves a socket without querying it, which is safe because the next send does so.
+
 ZeroMQ behaviour that shapes this module:
   * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after
     every send, until nothing is left to receive.
@@ -35,6 +38,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import zmq
 
@@ -43,6 +47,8 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
+from dynamo.core.base.frames import decode_frame, encode_frame
+from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
 
@@ -146,13 +152,8 @@ class Sockets:
                     for frame in engine.frames(now, address, messages):
                         socket.send(frame, _DONTWAIT)
                 except zmq.ZMQError as error:
-                    # Besides a missing connection, the process may be out of descriptors. Raising
-                    # from an event loop callback would not fail the call, so tell the engine.
-                    why, unknown = f"{NO_SOCKET}: {error.strerror}", False
-                    if isinstance(error, zmq.Again):
-                        why, unknown = self._reach(now, address)
-                    engine.unsent(now, address, messages, why, unknown)
-            for address in dict(frames):
+                    self._on_send_failed(now, address, messages, error)
+            for address, _ in frames:
                 while self.arrived(address):
                     pass  # drain it: the descriptor is edge-triggered
         if engine.switches != self._switches:
@@ -163,17 +164,73 @@ class Sockets:
         if self._leaving:
             self._close_former_members()
 
-    def arrived(self, address: str) -> bool:
-        """Receive from a node and update its connection state. Return True if more is waiting."""
+    def _on_send_failed(
+        self, now: int, address: str, messages: list[Message], error: zmq.ZMQError
+    ) -> None:
+        # Besides a missing connection, the process may be out of descriptors. Raising from an
+        # event loop callback would not fail the call, so tell the engine.
+        why, unknown = f"{NO_SOCKET}: {error.strerror}", False
+        if isinstance(error, zmq.Again):
+            why, unknown = self._reach(now, address)
+        self.engine.unsent(now, address, messages, why, unknown)
+
+    def send_single(self, now: int) -> bool:
+        """Send the engine's single call, like `flush`. Return False if anything is unusual."""
+        engine, sockets = self.engine, self._sockets
+        single, tag = engine.single, engine.ring_id.tag
+        is_usual = now < self._look_ms
+        for node in single.nodes:
+            is_usual = is_usual and node.address in self._up
+        if is_usual:
+            for address, messages in single.requests(now):
+                try:
+                    sockets[address].send(encode_frame(tag, engine.id, 0, now, messages), _DONTWAIT)
+                except zmq.ZMQError as error:
+                    self._on_send_failed(now, address, messages, error)
+                    is_usual = False
+            for node in single.nodes:
+                is_usual = is_usual and sockets[node.address].get(_EVENTS) == _OUT
+        return is_usual
+
+    def receive_single(self) -> None:
+        """Receive one frame from each node of the single call, as long as it is the expected one.
+
+        The sockets are not drained. They must be, if the call has not finished.
+        """
+        engine, now = self.engine, now_ms()
+        for node in engine.single.nodes:
+            try:
+                frame = self._sockets[node.address].recv(_DONTWAIT)
+                messages = decode_frame(frame, engine.ring_id.tag, TO_CLIENT)[3]
+            except zmq.Again:
+                return
+            except Malformed:
+                messages = []
+            if not engine.single.accept(now, node, messages):
+                engine.receive(now, node.address, frame)
+                return
+
+    def arrived(self, address: str, is_signalled: bool = False) -> bool:
+        """Receive from a node and update its connection state. Return True if more is waiting.
+
+        If its descriptor `is_signalled`, a frame is likely, and the first query is skipped.
+        """
         socket = self._sockets.get(address)
         if socket is None:
             return False
         for _ in range(DRAIN_MAX):
-            events = int(socket.getsockopt(_EVENTS))
-            if not events & _IN:
-                self._note(address, bool(events & _OUT))
-                return False
-            self.engine.receive(now_ms(), address, socket.recv(_DONTWAIT))
+            if not is_signalled:
+                events: Any = socket.get(_EVENTS)
+                if not events & _IN:
+                    if (events == _OUT) != (address in self._up):
+                        self._on_connection_changed(address, events == _OUT)
+                    return False
+            is_signalled = False
+            try:
+                frame = socket.recv(_DONTWAIT)
+            except zmq.Again:
+                continue
+            self.engine.receive(now_ms(), address, frame)
         return True
 
     def tick(self) -> int | None:
@@ -200,9 +257,7 @@ class Sockets:
         """The descriptor of each open socket, by address."""
         return {address: int(x.getsockopt(zmq.FD)) for address, x in self._sockets.items()}
 
-    def _note(self, address: str, up: bool) -> None:
-        if up == (address in self._up):
-            return
+    def _on_connection_changed(self, address: str, up: bool) -> None:
         if up:
             self._up[address] = now_ms()
             del self._down[address]

@@ -12,8 +12,8 @@ a direct read needs all R replicas to admit it, and one rejection wastes the wor
 from __future__ import annotations
 
 from dynamo.client.protocol.budget import UNEQUAL, Budget
-from dynamo.client.protocol.op import Attempt, Op
-from dynamo.client.protocol.routing import RequestRouter
+from dynamo.client.protocol.op import Attempt, NodeState, Op
+from dynamo.client.protocol.routing import RequestRouter, RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import resolve_level
 
@@ -23,43 +23,52 @@ _COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY)  # those that can change h
 class DirectReads:
     """Sends direct reads for the engine and combines the responses."""
 
-    __slots__ = ("_engine", "_fallbacks")
+    __slots__ = ("_engine", "fallbacks")
 
     def __init__(self, engine: RequestRouter) -> None:
         self._engine = engine
-        self._fallbacks = Budget(*UNEQUAL)
+        self.fallbacks = Budget(*UNEQUAL)
+
+    def replicas(
+        self, op: Op, ring: RoutingTable, owners: tuple[NodeState, ...]
+    ) -> tuple[NodeState, ...]:
+        """Return the first R of `owners`, or nothing if this kind of read needs a coordinator."""
+        params = op.params
+        flags = params.flags & _COORDINATOR_FLAGS
+        if params.pr or params.sites or flags != m.SLOPPY or op.pin or op.notes is not None:
+            return ()
+        needed = resolve_level(params.r, ring.r, ring.n)
+        return owners[:needed] if 2 <= needed <= len(owners) else ()
 
     def ask(self, now_ms: int, op: Op) -> bool:
         """Send the read to R replicas. Return False if a node must coordinate it instead."""
-        engine, fallbacks = self._engine, self._fallbacks
-        ring = engine.ring
+        ring, fallbacks = self._engine.ring, self.fallbacks
         assert ring is not None, "operations wait until the ring is known"
-        params = op.params
         fallbacks.asked += 1
-        flags = params.flags & _COORDINATOR_FLAGS
-        if params.pr or params.sites or flags != m.SLOPPY or op.pin or op.notes is not None:
-            return False
-        needed = resolve_level(params.r, ring.r, ring.n)
-        owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]
-        if needed < 2 or len(owners) < needed or (fallbacks.owed and not fallbacks.allows()):
+        owners = self.replicas(op, ring, (ring.readers if op.spread else ring.owners)[op.partition])
+        if not owners or (fallbacks.owed and not fallbacks.allows()):
             return False
         for node in owners:
             if node.avoided or node.blocked_ms > now_ms:
                 return False
-        if op.tries < needed + 2:
-            op.tries = needed + 2  # the direct read counts as one attempt
+        self.send(now_ms, op, owners)
+        return True
+
+    def send(self, now_ms: int, op: Op, owners: tuple[NodeState, ...]) -> None:
+        """Queue the requests of a direct read."""
+        if op.tries < len(owners) + 2:
+            op.tries = len(owners) + 2  # the direct read counts as one attempt
         extra = m.DIRECT
         for node in owners:
-            engine.add_attempt(now_ms, op, node, extra)
+            self._engine.add_attempt(now_ms, op, node, extra)
             extra = m.DIRECT | m.BRIEF
-        return True
 
     def on_response(self, now_ms: int, item: Attempt, response: m.GetOk) -> None:
         """Handle a replica's local result, or the result of a read that it coordinated."""
         op = item.op
         assert op is not None, "a direct read belongs to an operation"
         if not response.part:
-            self._fallbacks.spend()  # the node coordinated it, so the other requests were wasted
+            self.fallbacks.spend()  # the node coordinated it, so the other requests were wasted
             op.coordinator = item.node.name
             self._engine.end(now_ms, op, response=response)
             return
@@ -69,11 +78,9 @@ class DirectReads:
         parts, whole = op.parts, op.full_response
         parts.append(response)
         if response.part != parts[0].part or response.check != parts[0].check:
-            self._fallbacks.spend()
+            self.fallbacks.spend()
         elif whole is not None and len(parts) >= response.part & 0xFF:
-            acked = [name for part in parts for name in part.acked]
-            combined = m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
-            self._engine.end(now_ms, op, response=combined)
+            self._engine.end(now_ms, op, response=combine(whole, parts))
             return
         elif op.open:
             return
@@ -82,7 +89,7 @@ class DirectReads:
 
     def rejected(self) -> None:
         """Record that an overloaded replica rejected its part of a read."""
-        self._fallbacks.spend()
+        self.fallbacks.spend()
 
     def _use_coordinator(self, now_ms: int, op: Op) -> None:
         """Fall back to a read coordinated by a node."""
@@ -94,3 +101,11 @@ class DirectReads:
         op.full_response = None
         op.sent = 0
         self._engine.route(now_ms, op, direct=False)
+
+
+def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:
+    """Return the result of a direct read from its matching responses. `whole` has the values."""
+    acked: list[str] = []
+    for part in parts:
+        acked += part.acked
+    return m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)

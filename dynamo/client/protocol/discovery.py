@@ -148,6 +148,10 @@ class RingDiscovery:
         if self.ring is None:
             self.due_ms = min(self.due_ms, max(node.blocked_ms, now_ms + 1))
 
+    def is_fresh(self, now_ms: int) -> bool:
+        """Whether the latest RING request has had a response, and the next one is not due."""
+        return now_ms - REFRESH_MS < self._asked_ms <= self.confirmed_ms and not self._hurried
+
     def refresh(self, now_ms: int, after_ms: int = 0) -> None:
         """Ask a healthy member or a seed for the ring, if `after_ms` have passed since last time.
 

@@ -23,6 +23,8 @@ response from it is outstanding (`release`). Nodes of another ring are avoided. 
 replaced the whole ring, all operations fail and the engine starts again with theirs (see
 `other_rings`). The ring is that of one site (see `site_refusals`).
 
+An operation that is alone takes a shorter path with the same result (see `single_call`).
+
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
   CL2  All attempts and rounds of a put carry the same id (see `overwrite`). The attempt number
@@ -54,6 +56,7 @@ from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.routing import RequestRouter
+from dynamo.client.protocol.single_call import SingleCall
 from dynamo.client.protocol.site_refusals import SiteRefusals
 from dynamo.client.protocol.waits import Waits
 from dynamo.client.protocol.wheel import NEVER_MS, TimerQueue
@@ -105,6 +108,7 @@ class Engine(RequestRouter):
         self._put_ids = rng.getrandbits(64) << 64
         self._hedges = Budget(*HEDGES)
         self._direct = DirectReads(self)
+        self.single = SingleCall(self, self._outbox, self._direct, self._hedges)
         self._degradation = Degradation(self, self._discovery, via)
         self._retries = Budget(*RETRIES)
         self._wheel = TimerQueue()
@@ -124,6 +128,8 @@ class Engine(RequestRouter):
 
     def submit(self, now_ms: int, op: Op) -> None:
         """Start an operation. It may already be in `completed` when this returns."""
+        if self.single.op is not None:
+            self.single.hand_over()
         op.started_ms = now_ms
         self._ops[op] = None
         if op.kind is m.Wait:
@@ -150,10 +156,16 @@ class Engine(RequestRouter):
                 self._discovery.start(now_ms)
                 op.note(now_ms, CLIENT, "asks for the ring first")
             else:
-                self.route(now_ms, op)
-                if now_ms != self._submitted_ms:
+                self.route(now_ms, op, True, len(self._ops) == 1 and self._is_settled(now_ms))
+                if now_ms != self._submitted_ms and self.single.op is None:
                     self._submitted_ms = now_ms
                     self._discovery.refresh(now_ms, REFRESH_MS)
+
+    def _is_settled(self, now_ms: int) -> bool:
+        """Whether a response would affect nothing but its operation and its node."""
+        if self._via or self._others.reports or self.outage.silent_ms >= 0:
+            return False
+        return self._discovery.is_fresh(now_ms)
 
     def _limit_error(self, now_ms: int, op: Op) -> DynamoError:
         """The error for exceeding the client's limits. It is retryable only if waiting helps."""
@@ -165,12 +177,14 @@ class Engine(RequestRouter):
 
     def cancel(self, now_ms: int, op: Op) -> None:
         """Drop an abandoned operation without reporting it as completed."""
+        self.single.hand_over()
         if not op.done:
             self.end(now_ms, op)
             self.completed.remove(op)
 
     def fail_all(self, now_ms: int, error: Callable[[], DynamoError]) -> None:
         """Fail every operation in flight, for example when the client is closed."""
+        self.single.hand_over()
         self._fail_each(now_ms, list(self._ops), lambda op: error())
 
     def _fail_each(self, now_ms: int, ops: list[Op], error: Callable[[Op], DynamoError]) -> None:
@@ -189,12 +203,14 @@ class Engine(RequestRouter):
 
     def outgoing(self, now_ms: int) -> list[tuple[str, list[Message]]]:
         """The frames to send, as (address, messages). Report send failures to `unsent`."""
+        if self.single.is_unsent:
+            return self.single.requests(now_ms)
         return self._outbox.take(now_ms, self.ring)
 
     @property
     def has_outgoing(self) -> bool:
         """Whether `outgoing` may have something."""
-        return bool(self._outbox)
+        return self.single.is_unsent or bool(self._outbox.nodes)
 
     def frame(self, now_ms: int, messages: list[Message]) -> bytes:
         """Encode one batch from `outgoing`."""
@@ -218,6 +234,7 @@ class Engine(RequestRouter):
         self, now_ms: int, address: str, messages: list[Any], why: str = "", gone: bool = False
     ) -> None:
         """Report that a frame could not be sent. `gone` means that the host name is unknown."""
+        self.single.hand_over()
         if (node := self._nodes.get(address)) is None:
             return
         first = node.refused(now_ms, why, gone)
@@ -256,6 +273,7 @@ class Engine(RequestRouter):
         try:
             tag, sender, messages = self._decode(frame)
         except Malformed as error:
+            self.single.hand_over()
             self.stats["malformed"] += 1
             node.note = f"invalid response: {error}"
             return
@@ -282,7 +300,11 @@ class Engine(RequestRouter):
         node = self._nodes.get(address)
         if node is None:
             return
-        own, messages = self.ring_id.tag, list(messages)
+        own, messages, single = self.ring_id.tag, list(messages), self.single
+        if single.op is not None:
+            if (tag == own or not tag) and single.accept(now_ms, node, messages):
+                return
+            single.hand_over()
         if messages and type(notice := messages[0]) is m.OtherRing:
             if notice.tag != own:  # otherwise it rejects a request from before a switch
                 ring = RingId(notice.cluster, notice.tag)
@@ -303,9 +325,9 @@ class Engine(RequestRouter):
             if item is None:
                 self.stats["late"] += 1  # CL3
                 continue
-            op, took_ms = item.op, now_ms - item.sent_ms
-            if not 0 < node.round_trip_ms <= took_ms:
-                node.round_trip_ms = took_ms or 1
+            op = item.op
+            is_typical = op is not None and op.kind is not m.Wait and not op.sites
+            node.record_latency(now_ms - item.sent_ms, is_typical)
             if op is None:
                 self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
                 self._learn(now_ms, node, message, tag)
@@ -314,8 +336,6 @@ class Engine(RequestRouter):
             if op.kind is m.Wait:
                 self._waits.on_response(now_ms, op, message)
                 continue
-            if not op.sites:
-                node.latency_ms += (took_ms - node.latency_ms) / 8
             if type(message) is m.Failed:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)
@@ -447,6 +467,7 @@ class Engine(RequestRouter):
 
     def lost(self, now_ms: int, address: str) -> None:
         """Report a broken connection. Its requests are retried on other nodes immediately."""
+        self.single.hand_over()
         node = self._nodes.get(address)
         if node is None:
             return
@@ -475,6 +496,7 @@ class Engine(RequestRouter):
 
     def denied(self, now_ms: int, address: str) -> None:
         """Report that the node rejected this client's access key."""
+        self.single.hand_over()
         if (node := self._nodes.get(address)) is not None:
             node.failed(now_ms)
             node.denied = True
@@ -482,6 +504,7 @@ class Engine(RequestRouter):
 
     def reachable(self, now_ms: int, address: str) -> None:
         """Report an established connection, and send the operations waiting for it."""
+        self.single.hand_over()
         if (node := self._nodes.get(address)) is None:
             return
         self.outage.end()
@@ -508,6 +531,7 @@ class Engine(RequestRouter):
 
     def release(self, address: str) -> bool:
         """Forget a node that is no longer needed. Return False while a request waits for it."""
+        self.single.hand_over()
         node = self._nodes.get(address)
         if node is None:
             return True
@@ -520,7 +544,7 @@ class Engine(RequestRouter):
 
     def next_due_ms(self) -> int:
         """When `tick` must run next, or `NEVER_MS`."""
-        due_ms = self._wheel.next_ms()
+        due_ms = self._wheel.next_ms() if self.single.op is None else self.single.due_ms
         return due_ms if due_ms < self._discovery.due_ms else self._discovery.due_ms
 
     def stalled(self, now_ms: int, due_ms: int) -> None:
@@ -533,6 +557,7 @@ class Engine(RequestRouter):
 
     def tick(self, now_ms: int) -> None:
         """Run due retries, hedged reads and timeouts."""
+        self.single.hand_over()
         for op in self._wheel.due(now_ms):
             self._wake(now_ms, op)
         if self._discovery.due_ms <= now_ms:
@@ -659,7 +684,7 @@ class Engine(RequestRouter):
 
     # --- routing ------------------------------------------------------------------------------
 
-    def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
+    def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
         if op.blocked_on is not None:
             op.stop_waiting()
         if op.kind is m.Wait:
@@ -674,6 +699,8 @@ class Engine(RequestRouter):
         if op.may_degrade and not self._degradation.prepare(now_ms, op):
             self._wheel.add(op, now_ms + 1)
             return
+        if alone and self.ring is not None and self.single.begin(now_ms, op, self.ring):
+            return
         try:
             node = self._pick(now_ms, op)
         except ConfigurationError as error:
@@ -687,6 +714,9 @@ class Engine(RequestRouter):
         direct = direct and op.kind is m.Get and not (op.sent or self._via)
         if not (direct and self._direct.ask(now_ms, op)):
             self.add_attempt(now_ms, op, node)
+        self.start_timer(now_ms, op, node)
+
+    def start_timer(self, now_ms: int, op: Op, node: NodeState) -> None:
         asked = len(op.asked)
         due_ms = op.deadline_ms
         if asked < op.tries:
@@ -722,7 +752,7 @@ class Engine(RequestRouter):
         if not op.key:
             op.partition = 0
             return True
-        w, pw = op.levels  # or r and pr
+        w, pw = (op.params.r, op.params.pr) if op.kind is m.Get else op.levels
         # Both sizes are overestimates. `impossible` makes the exact check.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
         is_unsupported = w > ring.n or pw > ring.n or (op.sites and not ring.sites)

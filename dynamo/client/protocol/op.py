@@ -38,6 +38,7 @@ BLOCK_MS_MAX = 64
 GRACE_MS = 150
 # How long to avoid a node that reported that it is not a member, even if it responds.
 OUTSIDE_MS = 1_000
+UNANSWERED = "connected, but not responding"  # the note of a node that has been sent a request
 
 # The valid response types for each request type.
 RESPONSES = {
@@ -190,6 +191,29 @@ class Op:
         self.asked = []
         self.open = []
 
+    def request(
+        self, req: int, now_ms: int, version: int, timeout_ms_max: int, attempt: int, flags: int
+    ) -> Message:
+        """Build a request for the ring at `version`. A get also has these `flags`."""
+        left_ms = self.deadline_ms - now_ms
+        left_ms -= REPORT_MARGIN_MS if left_ms >= 10 * REPORT_MARGIN_MS else left_ms // 10
+        if left_ms > timeout_ms_max:
+            left_ms = timeout_ms_max
+        if left_ms < 1:
+            left_ms = 1
+        key, params = self.key, self.params
+        if self.kind is m.Put:
+            mode, context, put_id = self.mode, self.context, self.put_id
+            return m.Put(
+                req, left_ms, key, version, 0, mode, context, put_id, attempt, *astuple(params)
+            )
+        if self.kind is m.Get:
+            flags |= params.flags
+            return m.Get(req, left_ms, key, version, 0, params.r, params.pr, flags, params.sites)
+        if self.kind is m.Range:
+            return m.Range(req, left_ms, key, *astuple(params))
+        return self.kind(req, left_ms, *astuple(params))
+
     def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
         if self.blocked_on is not None:
@@ -280,32 +304,7 @@ class Attempt:
             return m.Ring(self.req, RING_TIMEOUT_MS, version)
         attempt = 0 if first else op.sent
         op.sent += 1
-        left_ms = op.deadline_ms - now_ms
-        left_ms -= REPORT_MARGIN_MS if left_ms >= 10 * REPORT_MARGIN_MS else left_ms // 10
-        if left_ms > timeout_ms_max:
-            left_ms = timeout_ms_max
-        if left_ms < 1:
-            left_ms = 1
-        if op.kind is m.Put:
-            return m.Put(
-                self.req,
-                left_ms,
-                op.key,
-                version,
-                0,
-                op.mode,
-                op.context,
-                op.put_id,
-                attempt,
-                *astuple(op.params),
-            )
-        if op.kind is m.Get:
-            get = op.params
-            flags = get.flags | self.flags
-            return m.Get(self.req, left_ms, op.key, version, 0, get.r, get.pr, flags, get.sites)
-        if op.kind is m.Range:
-            return m.Range(self.req, left_ms, op.key, *astuple(op.params))
-        return op.kind(self.req, left_ms, *astuple(op.params))
+        return op.request(self.req, now_ms, version, timeout_ms_max, attempt, self.flags)
 
 
 class NodeState:
@@ -403,6 +402,13 @@ class NodeState:
         self.silent_ms = -1
         if self.failures and now_ms >= self.outside_ms:
             self.alive()
+
+    def record_latency(self, took_ms: int, is_typical: bool) -> None:
+        """Record a response time. Only those of typical requests count toward the average."""
+        if not 0 < self.round_trip_ms <= took_ms:
+            self.round_trip_ms = took_ms or 1
+        if is_typical:
+            self.latency_ms += (took_ms - self.latency_ms) / 8
 
     def connected(self) -> bool:
         """Record a connection and return whether the node is healthy. A silent one must respond."""

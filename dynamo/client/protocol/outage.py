@@ -30,19 +30,19 @@ _CHECK = Params()  # distinguishes a check from other pauses
 class Outage:
     """Whether every node is unreachable. `error` builds the error for calls while that is so."""
 
-    __slots__ = ("_discovery", "_probe_ms", "_silent_ms", "_until_ms", "_wait_ms", "error")
+    __slots__ = ("_discovery", "_probe_ms", "_until_ms", "_wait_ms", "error", "silent_ms")
 
     def __init__(self, discovery: RingDiscovery) -> None:
         self.error: Callable[[], DynamoError] | None = None
         self._discovery = discovery
-        self._silent_ms = -1  # the start of the first operation to time out since the last response
+        self.silent_ms = -1  # the start of the first operation to time out since the last response
         self._probe_ms = 0  # the earliest time of the next probes
         self._wait_ms = PROBE_WAIT_MS  # for the next probes
         self._until_ms = 0  # the end of the wait for the latest probes
 
     def end(self) -> None:
         """Record a connection or a response."""
-        self.error, self._silent_ms = None, -1
+        self.error, self.silent_ms = None, -1
 
     def expired(self, now_ms: int, op: Op, error: DynamoError) -> None:
         """Begin an outage if this operation has timed out without a response from any node."""
@@ -54,9 +54,9 @@ class Outage:
         nodes, quarter_ms = self._nodes(), (now_ms - op.started_ms) // 4
         if any(node.responded_ms > op.started_ms + quarter_ms for node in nodes):
             return
-        if self._silent_ms < 0:
-            self._silent_ms = op.started_ms
-        if now_ms - self._silent_ms < SILENCE_MS_MIN:
+        if self.silent_ms < 0:
+            self.silent_ms = op.started_ms
+        if now_ms - self.silent_ms < SILENCE_MS_MIN:
             return
         self.error, self._probe_ms, self._wait_ms = _repeated(error, nodes), now_ms, PROBE_WAIT_MS
         if not all(node.avoided or node.refused_ms >= 0 or node in op.asked for node in nodes):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.op import Attempt, NodeState, Op
+from dynamo.client.protocol.op import UNANSWERED, Attempt, NodeState, Op
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base.messages import Message, Ring
@@ -16,30 +16,35 @@ FRAME_BYTES_MAX = 256 << 10
 class Outbox:
     """The attempts that the driver has not collected yet, in order per node."""
 
-    __slots__ = ("_dirty", "_req", "_site", "sent")
+    __slots__ = ("_site", "last_req", "nodes", "sent")
 
     def __init__(self, site: str = "") -> None:
         self._site = site  # for the RING requests that name none
-        self._dirty: dict[NodeState, None] = {}
-        self._req = 0
+        self.nodes: dict[NodeState, None] = {}  # those with attempts to collect
+        self.last_req = 0
         self.sent = 0
-
-    def __bool__(self) -> bool:
-        return bool(self._dirty)
 
     def add(self, op: Op | None, node: NodeState, flags: int = 0) -> Attempt:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
-        self._req += 1
-        item = Attempt(self._req, op, node, flags)
-        node.waiting[self._req] = item
+        self.last_req += 1
+        item = Attempt(self.last_req, op, node, flags)
+        node.waiting[self.last_req] = item
         node.outbox.append(item)
-        self._dirty[node] = None
+        self.nodes[node] = None
         return item
+
+    def mark_sent(self, sent_ms: int) -> None:
+        """Remove all attempts, because their requests were sent without the outbox."""
+        for node in self.nodes:
+            for item in node.outbox:
+                item.sent, item.sent_ms = True, sent_ms
+            node.outbox = []
+        self.nodes = {}
 
     def take(self, now_ms: int, ring: RoutingTable | None) -> list[tuple[str, list[Message]]]:
         """Return all attempts as (address, messages of one frame), and mark them as sent."""
         frames: list[tuple[str, list[Message]]] = []
-        dirty, self._dirty = self._dirty, {}
+        dirty, self.nodes = self.nodes, {}
         version = 0 if ring is None else ring.version
         timeout_ms_max = NEVER_MS if ring is None else ring.timeout_ms_max
         for node in dirty:
@@ -61,5 +66,5 @@ class Outbox:
                 size += cost
             if batch:
                 frames.append((node.address, batch))
-                node.note = "connected, but not responding"
+                node.note = UNANSWERED
         return frames

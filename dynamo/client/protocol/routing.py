@@ -132,12 +132,19 @@ class RequestRouter:
         self.in_flight = 0
         self.queued_bytes = 0
 
-    def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
-        """Send the operation to the best node, or hold it until that node is reachable."""
+    def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
+        """Send the operation to the best node, or hold it until that node is reachable.
+
+        It may be a `direct` read, and it may take the short path if it is new and `alone`.
+        """
         raise AssertionError("implemented by the engine")
 
     def add_attempt(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
+        raise AssertionError("implemented by the engine")
+
+    def start_timer(self, now_ms: int, op: Op, node: NodeState) -> None:
+        """Schedule the timeout of the attempt that was just added, or an earlier check of it."""
         raise AssertionError("implemented by the engine")
 
     def end(
