@@ -17,7 +17,7 @@ def test_the_chance_of_loss_counts_the_failures_that_cover_a_replica_set() -> No
 
 
 @pytest.mark.net
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_each_ring_is_loaded_and_rebuilt(capsys: pytest.CaptureFixture[str]) -> None:
     words = "scatter --nodes 6 --widths 2 --pairs 2 --puts 100 --in-flight 8 --json"

@@ -64,7 +64,14 @@ ITEM = {
         texts,
     ),
     "w": st.builds(DesiredStatus, counters, statuses, st.integers(1, 3), st.integers(0, 3), texts),
-    "f": st.builds(it.ReplicationFactor, counters, st.integers(0, 3), counters, st.integers(0, 1)),
+    "f": st.builds(
+        it.ReplicationFactor,
+        counters,
+        st.integers(0, 3),
+        counters,
+        st.integers(0, 1),
+        st.integers(0, 2),
+    ),
     "s": st.builds(Staged, counters, texts, st.lists(texts, max_size=2).map(tuple)),
     "t": st.builds(
         Task, st.integers(0, 1), counters, st.just((("join", "n4"),)), st.just((("n4", 0, 1),))
@@ -247,6 +254,7 @@ BAD = [
     ("g/1", (1, tie_of(TOO_MANY, ()), TOO_MANY)),
     ("w/n4", (1, 1, 1, 0, "a b")), ("w/n4", (1, 1, 1, 0, 7)), ("f/a b", (1, 3, 1, 0)),
     ("f/" + "x" * 33, (1, 3, 1, 0)), ("f/us", (1, 256, 1, 0)), ("f/us", (0, 3, 1, 0)),
+    ("f/us", (1, 3, 1, 0, -1)), ("f/us", (1, 3, 1, 0, it.NODES_MAX + 1)),
     ("n/n4", (it.JUMP_MAX + 1, "h", 1, 2, "")), ("w/n1", (it.JUMP_MAX + 2, 1, 1, 0)),
     ("n/n1", (it.JUMP_MAX + 2, "h", 1, 2, "")),
     ("p/carts", (1, 1, 0, 0, 0, 0)), ("p/", (1, 1, 0, 0, 0, 0)), ("p/6", (1, 1, 0, 0, 0, 0)),
