@@ -62,6 +62,17 @@ def test_a_put_that_was_not_applied_does_not_send_reads_to_the_primary() -> None
     assert list(reads.values()) == pytest.approx([200] * 3, rel=0.2)
 
 
+def test_reads_are_spread_in_a_ring_with_a_few_primaries() -> None:
+    members = [(f"n{i}", "127.0.0.1", i) for i in range(1, 7)]
+    engine = Engine([PRIMARY], random.Random(1))
+    engine.submit(1, Op(m.Get, KEYS[0], 900, GetParams(1, 0, m.SLOPPY)))
+    ((address, (ring,)),) = engine.outgoing(1)
+    owners = [[0, 1, 2], [3, 4, 5]] * 32
+    engine.handle(1, address, [ring_is(ring.req, members, partitions=64, owners=owners)], TAG)
+    reads = requests(engine, 1, m.Get, GetParams(1, 0, m.SLOPPY))
+    assert list(reads.values()) == pytest.approx([100] * 6, rel=0.3)
+
+
 def test_reads_of_written_keys_are_spread_for_a_while_after_an_overload() -> None:
     engine, get = Engine([PRIMARY], random.Random(1)), GetParams(1, 0, m.SLOPPY)
     requests(engine, 1, m.Put, PUT)

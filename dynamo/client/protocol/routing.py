@@ -155,13 +155,14 @@ class RequestRouter:
 
 
 def _spread(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:
-    """Rotate the lists if one node is the primary of every partition, to balance the reads."""
-    primary = owners[0][0]
-    for nodes in owners:
-        if nodes[0] is not primary:
-            return owners
+    """Balance the reads by rotating the lists of primaries that coordinate all that they store."""
+    secondary = {node for nodes in set(owners) for node in nodes[1:]}
+    if secondary.issuperset([nodes[0] for nodes in owners]):
+        return owners
     return [
-        nodes[partition % len(nodes) :] + nodes[: partition % len(nodes)]
+        nodes
+        if nodes[0] in secondary
+        else nodes[partition % len(nodes) :] + nodes[: partition % len(nodes)]
         for partition, nodes in enumerate(owners)
     ]
 
