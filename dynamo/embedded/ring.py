@@ -292,7 +292,8 @@ class Ring(RingLifecycle):
         """Stage, plan and commit membership changes, wait for them, and return the plan.
 
         Changes are those of `dynamo cluster`, such as {"verb": "join", "node": "n4"}. The other
-        verbs are "leave", "remove", "replace", "reweight" and "replicas". Raises ChangeFailed.
+        verbs are "leave", "remove", "replace", "reweight", "replicas" and "scatter-width".
+        Raises ChangeFailed.
         """
         listed = [self._with_site(change) for change in changes]
         removed = self._targets(listed, "remove")

@@ -16,8 +16,8 @@ request in ten is retried after load shedding or while the node is serving other
 wait instead (see `batch`).
 
 Routing. An operation goes to the first healthy replica in its key's preference list, then to the
-other replicas, then to any node. If one node is first in every list, reads are spread over all
-replicas instead (but see `recent_writes`). Quorum reads go to several replicas at once (see
+other replicas, then to any node. If a node is first in all of its lists, reads are spread over
+all replicas instead (but see `recent_writes`). Quorum reads go to several replicas at once (see
 `direct_reads`). A node that has left the ring gets no new requests, and is forgotten when no
 response from it is outstanding (`release`). Nodes of another ring are avoided. If they have
 replaced the whole ring, all operations fail and the engine starts again with theirs (see
