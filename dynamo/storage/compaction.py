@@ -16,7 +16,13 @@ from threading import Thread
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, ReadOptions
 
-from dynamo.storage.database import can_compact, disk_bytes
+from dynamo.storage.database import (
+    COMPACTION_BYTES_MAX,
+    MEMTABLE_BYTES,
+    can_compact,
+    disk_bytes,
+    log_bytes,
+)
 
 SPARE_BYTES = 1 << 20  # for the manifest, the logs and concurrent deletes
 ROW_OVERHEAD_BYTES = 16
@@ -29,6 +35,16 @@ def stored_bytes(database: Rdict) -> tuple[int, int]:
         database.property_int_value("rocksdb.live-sst-files-size") or 0,
         database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0,
     )
+
+
+def pending_bytes(database: Rdict, path: Path) -> int:
+    """Return how much more the next flush and a running compaction may write as tables."""
+    tables, unflushed = stored_bytes(database)
+    pending = min(unflushed, MEMTABLE_BYTES)
+    if database.property_int_value("rocksdb.num-running-compactions"):
+        written = disk_bytes(path) - log_bytes(path) - tables
+        pending += max(0, min(tables, COMPACTION_BYTES_MAX) - written)
+    return pending
 
 
 class Compaction:

@@ -15,6 +15,7 @@ from dynamo.cli.common import exits
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.storage import open_store
+from dynamo.storage.database import log_bytes
 from tests.support.commands import run_json, run_text
 
 MIB = 1 << 20
@@ -243,6 +244,23 @@ def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_dis
         assert (ring.path / "n1/node.pid").read_text() == pid
         ring.kill("n1")
         ring.start("n1")
+        wait_until(lambda: is_full() and is_settled(small_disk) and is_full(), pause=0)
         assert kv.delete_all() > 250
         wait_until(lambda: shutil.disk_usage(small_disk).free > 350 * MIB)
         assert put("again")
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
+    (small_disk / "other").write_bytes(bytes(320 * MIB))
+    with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=30) as kv:
+        with suppress(dynamo.DiskFull):
+            for number in count():
+                kv[f"k{number}"] = os.urandom(MIB)
+        ring.kill("n1")
+        # An unfinished table is deleted only after recovery has written the log as another one.
+        (small_disk / "unfinished").write_bytes(bytes(log_bytes(ring.path / "n1/data")))
+        ring.start("n1")
+        assert len(kv[f"k{number - 1}"]) == MIB
+        assert number > 15
