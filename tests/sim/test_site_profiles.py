@@ -54,6 +54,7 @@ def test_seeds_are_clean_and_reach_the_states_of_their_profile(
         pytest.param(30123, id="a node joins the site and blocks its removal"),
         pytest.param(20467, id="a removal needs force only after N is lowered"),
         pytest.param(40432, id="a client without a site cannot reach the retiring site"),
+        pytest.param(7307007, id="the lag is sampled after a read between steps"),
     ],
 )
 def test_seed_with_a_lost_or_retiring_site_is_clean(seed: int) -> None:
