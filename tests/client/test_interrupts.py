@@ -138,17 +138,16 @@ def interrupted(*args: object) -> None:
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("part", ["_sockets.flush", "_selector.select"])
+@pytest.mark.parametrize("methods", [("_deliver",), ("_select", "_poll_nodes")], ids=" or ".join)
 def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
-    part: str, monkeypatch: pytest.MonkeyPatch
+    methods: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first Ctrl-C arrives either inside or outside a critical section."""
-    owner, name = part.split(".")
     with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         at_each_place(
             lambda: kv.get("k"),
-            lambda: monkeypatch.setattr(getattr(kv._driver, owner), name, interrupted),
+            lambda: [monkeypatch.setattr(kv._driver, name, interrupted) for name in methods],
             lambda: (monkeypatch.undo(), usable(kv)),
         )
 
@@ -190,7 +189,7 @@ def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
         driver = kv._driver
         driver._key = key = object()  # type: ignore[assignment]
         for _ in range(2):  # the second time, before it has fetched the ring again
-            monkeypatch.setattr(driver._sockets, "flush", interrupted)
+            monkeypatch.setattr(driver.engine, "submit", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 kv.get("k")
         assert driver._sockets._key is key

@@ -136,6 +136,15 @@ def test_a_single_call_is_retried_as_soon_as_its_connection_breaks(held_put):
 
 
 @pytest.mark.net
+def test_a_single_call_survives_ctrl_c_in_the_critical_section_of_another_thread(held_put):
+    ring, kv, future = held_put
+    with kv._driver._lock:
+        kv._driver._inside = True  # as if it had been interrupted before it woke the single call
+    ring.release()
+    assert future.result(60).acked_by == ["n1"]
+
+
+@pytest.mark.net
 def test_closing_the_client_ends_a_single_call(held_put):
     _, kv, future = held_put
     kv.close()
