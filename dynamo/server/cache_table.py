@@ -163,7 +163,7 @@ class CacheTable:
             os.unlink(self._name, dir_fd=self._folder)
 
     def close(self) -> None:
-        """Withdraw the table for good. Call this before the node releases its port."""
+        """Withdraw the table permanently. Call this before the node releases its port."""
         self.withdraw()
         if self._folder >= 0:
             os.close(self._folder)

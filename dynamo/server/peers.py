@@ -251,7 +251,7 @@ class Peers:
         if now_ms >= self._next_check_ms:
             self._next_check_ms = now_ms + CHECK_MS
             self._reconnect_unresponsive(now_ms)
-        for queue in list(self._backlogged.values()) if self._backlogged else ():
+        for queue in list(self._backlogged.values()):
             queue.backlog.expire(now_ms)
             if not queue.backlog.frames:
                 del self._backlogged[queue.socket]

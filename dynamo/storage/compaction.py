@@ -37,9 +37,11 @@ def stored_bytes(database: Rdict) -> tuple[int, int]:
     )
 
 
-def pending_bytes(database: Rdict, path: Path) -> int:
-    """Return how much more the next flush and a running compaction may write as tables."""
-    tables, unflushed = stored_bytes(database)
+def pending_bytes(database: Rdict, path: Path, tables: int, unflushed: int) -> int:
+    """Return how much more the next flush and a running compaction may write as tables.
+
+    `tables` and `unflushed` are the result of `stored_bytes`.
+    """
     pending = min(unflushed, MEMTABLE_BYTES)
     if database.property_int_value("rocksdb.num-running-compactions"):
         written = disk_bytes(path) - log_bytes(path) - tables

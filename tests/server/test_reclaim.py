@@ -15,6 +15,7 @@ from dynamo.cli.common import exits
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.storage import open_store
+from dynamo.storage.compaction import pending_bytes
 from dynamo.storage.database import log_bytes
 from tests.support.commands import run_json, run_text
 
@@ -264,3 +265,18 @@ def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
         ring.start("n1")
         assert len(kv[f"k{number - 1}"]) == MIB
         assert number > 15
+
+
+@pytest.mark.parametrize(
+    ("running", "tables", "written", "pending"),
+    [(0, 100, 0, 32), (1, 100, 30, 32 + 70), (1, 100, 120, 32), (1, 2_000, 12, 32 + 500)],
+)
+def test_the_reserve_covers_the_rest_of_a_running_compaction(
+    tmp_path, running, tables, written, pending
+):
+    for name, size in {"1.sst": tables, "2.sst": written, "3.log": 50}.items():
+        with (tmp_path / name).open("wb") as file:
+            file.truncate(size * MIB)
+    properties = {"rocksdb.num-running-compactions": running}
+    database = SimpleNamespace(property_int_value=properties.__getitem__)
+    assert pending_bytes(database, tmp_path, tables * MIB, 50 * MIB) == pending * MIB

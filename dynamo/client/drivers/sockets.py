@@ -47,7 +47,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
-from dynamo.core.base.frames import decode_frame, encode_frame
+from dynamo.core.base.frames import decode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
@@ -177,14 +177,14 @@ class Sockets:
     def send_single(self, now: int) -> bool:
         """Send the engine's single call, like `flush`. Return False if anything is unusual."""
         engine, sockets = self.engine, self._sockets
-        single, tag = engine.single, engine.ring_id.tag
+        single = engine.single
         is_usual = now < self._look_ms
         for node in single.nodes:
             is_usual = is_usual and node.address in self._up
         if is_usual:
             for address, messages in single.requests(now):
                 try:
-                    sockets[address].send(encode_frame(tag, engine.id, 0, now, messages), _DONTWAIT)
+                    sockets[address].send(engine.frame(now, messages), _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
                     is_usual = False

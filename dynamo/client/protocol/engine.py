@@ -752,7 +752,7 @@ class Engine(RequestRouter):
         if not op.key:
             op.partition = 0
             return True
-        w, pw = (op.params.r, op.params.pr) if op.kind is m.Get else op.levels
+        w, pw = op.levels  # or r and pr
         # Both sizes are overestimates. `impossible` makes the exact check.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
         is_unsupported = w > ring.n or pw > ring.n or (op.sites and not ring.sites)

@@ -176,7 +176,7 @@ def sent_before_the_commit(patcher: Patcher) -> None:
         return real(self, *given)
 
     def commit(self: Node) -> Any:
-        return self._take_outbox()
+        return self._take(self.replies.ahead) + self._take(self._outbox)
 
     patcher.set(Node, "prepare", prepare)
     patcher.set(Node, "commit", commit)
