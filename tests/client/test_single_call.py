@@ -10,6 +10,9 @@ import dynamo
 from dynamo.client.protocol.single_call import SingleCall
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
+from dynamo.core.node import Node
+from dynamo.sim import run
+from dynamo.sim.runs.profiles import PROFILES
 from tests.client.test_client_engine import MEMBERS, EngineHarness
 from tests.support.client_fakes import HOLD, FakeRing, failed, ring_is
 
@@ -72,6 +75,20 @@ def test_requests_results_and_metrics_match_the_general_path(seed, monkeypatch):
     assert any(begun)
     monkeypatch.setattr(SingleCall, "begin", lambda *args: False)
     assert history(seed) == short
+
+
+@pytest.mark.thorough
+def test_the_simulator_runs_the_short_paths_of_client_and_node(monkeypatch):
+    accept, read, accepted, served = SingleCall.accept, Node.read_between_steps, [], []
+    monkeypatch.setattr(
+        SingleCall, "accept", lambda *x: accepted.append(accept(*x)) or accepted[-1]
+    )
+    monkeypatch.setattr(
+        Node, "read_between_steps", lambda *x: served.append(read(*x)) or served[-1]
+    )
+    report = run(PROFILES["short"](7), tracing=False)  # direct reads need R > 1
+    assert not report.violations, report.story()
+    assert {*accepted} == {response is not None for response in served} == {True, False}
 
 
 def test_a_response_resets_the_silence_that_leads_to_an_outage():
