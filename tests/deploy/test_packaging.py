@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
+import zipfile
 from importlib import import_module
 from pathlib import Path
 
@@ -43,6 +47,26 @@ def test_the_licence_that_the_metadata_names_is_there_word_for_word() -> None:
     (text,) = (ROOT / name for name in PROJECT["project"]["license-files"])
     assert PROJECT["project"]["license"] == "Apache-2.0"
     assert hashlib.sha256(text.read_bytes()).hexdigest() == APACHE_2
+
+
+@pytest.mark.thorough
+def test_the_wheel_has_every_file_of_the_package_and_none_from_an_earlier_build(
+    tmp_path: Path,
+) -> None:
+    ignored = shutil.ignore_patterns("__pycache__", "*.so")
+    package = shutil.copytree(ROOT / "dynamo", tmp_path / "dynamo", ignore=ignored)
+    files = {str(x.relative_to(tmp_path)) for x in package.rglob("*") if x.is_file()}
+    for name in ("pyproject.toml", "setup.cfg", "README.md"):
+        shutil.copy(ROOT / name, tmp_path)
+    for directory in ("build/lib", f"build/bdist.{sysconfig.get_platform()}/wheel"):
+        (tmp_path / directory / "dynamo").mkdir(parents=True)
+        (tmp_path / directory / "dynamo" / "localring.py").touch()
+    command = "-m pip wheel -q --no-index --no-build-isolation --no-deps -w wheels ."
+    env = os.environ | {"DYNAMO_COMPILED": "0"}
+    subprocess.run([sys.executable, *command.split()], cwd=tmp_path, env=env, check=True)
+    with zipfile.ZipFile(next((tmp_path / "wheels").iterdir())) as wheel:
+        shipped = {name for name in wheel.namelist() if ".dist-info/" not in name}
+    assert shipped == files
 
 
 @pytest.mark.net
