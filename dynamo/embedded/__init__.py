@@ -15,6 +15,6 @@ from dynamo.client.errors import ConfigurationError
 
 if not hasattr(os, "register_at_fork") or find_spec("fcntl") is None:
     raise ConfigurationError(
-        "dynamo.local requires Linux",
+        "dynamo.local requires Linux or another POSIX system",
         hint="Run the nodes on Linux and use dynamo.connect, or use dynamo.testing.FakeClient",
     )

@@ -12,7 +12,6 @@ from __future__ import annotations
 import gc
 import os
 import shutil
-import sys
 import tempfile
 import threading
 import time
@@ -25,7 +24,6 @@ from types import TracebackType
 from typing import Any, Self
 
 from dynamo.admin.transport import AdminTransport
-from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports
 from dynamo.embedded import copies, layout
@@ -228,12 +226,6 @@ class RingLifecycle:
             self._launch_members()
 
     def _launch_members(self) -> None:
-        if getattr(sys, "frozen", False):
-            # In a frozen program, `sys.executable` would start the application instead of a node.
-            raise ConfigurationError(
-                "a frozen program has no Python interpreter to run nodes: start them separately "
-                "and use dynamo.connect"
-            )
         for attempt in range(1, START_TRIES + 1):
             try:
                 self._launch_all()

@@ -11,6 +11,7 @@ import os
 import random
 import re
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -276,11 +277,9 @@ class NodeProcess:
             return
         if child := self._child:
             child.send_signal(signal.SIGSTOP)
-            # Signals are asynchronous, so wait. WNOWAIT leaves any exit status for Popen.
-            os.waitid(os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         else:
             self._signal_other(signal.SIGSTOP)
-            pidfile.until(lambda: self.paused or not self.running, STOP_S)
+        pidfile.until(lambda: self.paused or not self.running, STOP_S)
 
     def resume(self) -> None:
         if child := self._child:
@@ -333,17 +332,24 @@ def has_crashed(directory: Path) -> bool:
 
 def _python() -> str:
     """The interpreter for nodes. Under uWSGI, `sys.executable` is the web server."""
-    if Path(sys.executable or "").name.lower().startswith("python"):
+    if getattr(sys, "frozen", False):  # `sys.executable` would start the application again
+        raise ConfigurationError(
+            "a frozen application has no Python interpreter to run the nodes",
+            hint="Start the nodes separately with `dynamo node start`, and use dynamo.connect",
+        )
+    executable = Path(sys.executable or "")
+    if executable.name.lower().startswith("python") and shutil.which(executable):
         return sys.executable
     versioned = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for prefix in (sys.prefix, sys.base_exec_prefix):
         for name in (versioned, "python3"):
-            if os.access(interpreter := Path(prefix, "bin", name), os.X_OK):
+            if shutil.which(interpreter := Path(prefix, "bin", name)):
                 return str(interpreter)
     raise ConfigurationError(
         f"cannot find a Python interpreter to run the nodes: sys.executable is "
         f"{sys.executable!r}, and {sys.prefix}/bin has no {versioned}",
-        hint="Set sys.executable to the interpreter (in uWSGI: py-sys-executable)",
+        hint="Set sys.executable to the interpreter (in uWSGI: py-sys-executable). In a frozen "
+        "application, start the nodes separately with `dynamo node start`, and use dynamo.connect",
     )
 
 

@@ -88,6 +88,27 @@ def test_nodes_use_neither_the_hosts_executable_nor_its_systemd_socket(tmp_path,
             manager.recv(100, socket.MSG_DONTWAIT)
 
 
+def test_a_missing_executable_is_replaced_by_the_interpreter_of_the_prefix(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    with dynamo.local(nodes=1) as ring, ring.client(timeout=10) as kv:
+        kv["a"] = 1
+        assert kv["a"] == 1
+
+
+@pytest.mark.parametrize("bundler", ["PyInstaller", "Nuitka"])
+def test_a_frozen_application_is_told_to_start_the_nodes_separately(bundler, tmp_path, monkeypatch):
+    if bundler == "PyInstaller":
+        monkeypatch.setattr(sys, "frozen", True, raising=False)
+    else:
+        monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+        monkeypatch.setattr(sys, "prefix", str(tmp_path))
+        monkeypatch.setattr(sys, "base_exec_prefix", str(tmp_path))
+    with pytest.raises(dynamo.ConfigurationError, match="dynamo node start"):
+        dynamo.local(nodes=1, path=tmp_path / "data").open()
+    monkeypatch.undo()
+    dynamo.local(nodes=1, path=tmp_path / "data").open().close()
+
+
 @pytest.mark.skipif(UWSGI is None, reason="needs `pip install uwsgi`")
 @pytest.mark.parametrize("flags", [[], ["--lazy-apps"]])
 def test_a_ring_starts_restarts_and_stops_under_uwsgi(tmp_path, flags):
