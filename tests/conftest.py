@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import hypothesis
@@ -83,6 +84,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (kept if is_quick == (wanted == "quick") else left).append(item)
     config.hook.pytest_deselected(items=left)
     items[:] = kept
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("rocksdb") and find_spec("rocksdict") is None:
+        pytest.skip("needs RocksDB, and rocksdict is not installed")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

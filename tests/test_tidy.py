@@ -72,7 +72,7 @@ BELOW = {
     "core": "",
 }
 # Modules without project imports, which every layer but the core may use.
-LEAVES = ("dynamo._import_hooks", "dynamo.sources", "dynamo.textfile")
+LEAVES = ("dynamo._import_hooks", "dynamo.fsync", "dynamo.sources", "dynamo.textfile")
 # The import hooks load the aliases when an old path or name is used.
 HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of

@@ -133,11 +133,19 @@ def is_paused(pid: int) -> bool:
         elif Path("/proc/self").exists():
             return False
         else:
-            listed = ["ps", "-o", "state=", "-p", str(pid)]
-            states = [subprocess.run(listed, capture_output=True, text=True, check=False).stdout]
+            states = [ps_column(pid, "state")]
     except OSError:  # the process or one of its threads has just exited
         return False
     return all(text.strip().startswith("T") for text in states)
+
+
+def ps_column(pid: int, column: str) -> str:
+    """Return what `ps` reports about a process, or "" if the process or `ps` does not exist."""
+    command = ["ps", "-ww", "-o", f"{column}=", "-p", str(pid)]
+    try:
+        return os.fsdecode(subprocess.run(command, capture_output=True, check=False).stdout).strip()
+    except OSError:
+        return ""
 
 
 def until(condition: Callable[[], bool], seconds: float) -> bool:

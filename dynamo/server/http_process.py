@@ -3,6 +3,9 @@
     Prometheus ──▶ web (a process) ── "?" ──▶ the node's loop, between two steps
                                    ◀─ JSON ──
 
+A report is one line. The loop never waits for the socket: if only part of a report fits, the
+process asks for the rest with "+".
+
 A thread could not report a hung node: a stalled commit can hold the GIL (measured: 3 s of 10), and
 SIGSTOP pauses all threads. A thread would also let HTTP clients take CPU time from the loop.
 
@@ -35,6 +38,7 @@ BACKLOG = 64
 # After a kill -9, the previous node's HTTP process needs a moment to notice and release the port.
 BIND_S = 3.0
 RESTART_S = 2.0
+SEND_BUFFER_BYTES = 256 << 10
 
 
 class HttpProcess:
@@ -46,10 +50,11 @@ class HttpProcess:
             raise StartError(f"node.metrics is set, but {why}. Alternatively, remove that setting")
         self._name = name
         self._address = address
-        self._node_socket, self._child_socket = socket.socketpair(
-            socket.AF_UNIX, socket.SOCK_SEQPACKET
-        )
+        self._node_socket, self._child_socket = socket.socketpair()
         self._node_socket.setblocking(False)
+        with suppress(OSError):  # the default on macOS is a fraction of a report
+            self._node_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        self._unsent = b""
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._closed = threading.Event()
@@ -81,10 +86,11 @@ class HttpProcess:
                 time.sleep(0.05)
 
     def send_report(self, report: reports.Metrics) -> None:
-        """Send a report to the HTTP process. Call this between two steps."""
+        """Send a report, or the rest of the previous one. Call this between two steps."""
         with suppress(OSError):  # the process is not reading, and will ask again
-            self._node_socket.recv(16)
-            self._node_socket.send(msgspec.json.encode(report))
+            if b"?" in self._node_socket.recv(1024) and not self._unsent:
+                self._unsent = msgspec.json.encode(report) + b"\n"
+            self._unsent = self._unsent[self._node_socket.send(self._unsent) :]
 
     # --- the process ------------------------------------------------------------------------------
 

@@ -60,6 +60,7 @@ from dynamo.server.exit_codes import (
 from dynamo.server.http_process import HttpProcess
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError
+from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.timing import RequestStats
@@ -239,6 +240,8 @@ def _loop(
     _tune_gc()
     lifecycle.update_seeds()
     server.turn(0)
+    if settings.durability == "memory":
+        record_pid(settings)
     _announce(settings)
     server.run(between_turns)
     return node.duplicates.should_restart(monotonic_ms())

@@ -65,18 +65,34 @@ class ReportCache:
         self._name = name
         self._node = node
         self._report: dict[str, Any] = {}
+        self._partial = b""  # the start of the next report
         self._received_s = 0.0
         self._requested_s = 0.0  # 0 if no request is pending
         self._received = asyncio.Event()
 
     def receive(self) -> None:
         """Read a report from the node. If the node has exited, this process exits too."""
-        packet = self._node.recv(REPORT_BYTES_MAX)
-        if not packet:
+        try:
+            data = self._node.recv(REPORT_BYTES_MAX)
+        except ConnectionResetError:  # it exited with a request unread
+            data = b""
+        if not data:
             os._exit(0)
-        self._report = json.loads(packet)
-        self._received_s, self._requested_s = time.monotonic(), 0.0
-        self._received.set()
+        *lines, self._partial = (self._partial + data).split(b"\n")
+        if self._partial:
+            self._request(b"+")
+        for line in lines:
+            try:
+                self._report = json.loads(line)
+            except ValueError:  # the previous HTTP process read the start of this report
+                self._request(b"?")
+            else:
+                self._received_s, self._requested_s = time.monotonic(), 0.0
+                self._received.set()
+
+    def _request(self, kind: bytes) -> None:
+        with suppress(OSError):  # the node is stalled or has exited
+            self._node.send(kind)
 
     @property
     def age_s(self) -> float:
@@ -89,8 +105,7 @@ class ReportCache:
             return self._report
         if not self._requested_s:
             self._received.clear()
-            with suppress(BlockingIOError):
-                self._node.send(b"?")
+            self._request(b"?")
             self._requested_s = time.monotonic()
         requested_s = self._requested_s
         try:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 from itertools import pairwise
 from pathlib import Path
@@ -259,6 +261,30 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
         running.join()
         server.close()
         http.close()
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_report_larger_than_the_socket_buffer_arrives_whole(
+    restarted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_process, "SEND_BUFFER_BYTES", 8 << 10)
+    (port,) = free_ports(1)
+    report = {"node": "n1", "ready": True, "why": "é\n" * 100_000, "metrics": []}
+    with closing(HttpProcess("n1", Address(HOST, port))) as http, ThreadPoolExecutor() as pool:
+        if restarted:  # an earlier process exited after reading the start of a report
+            http._child_socket.send(b"?")
+            http.send_report(report | {"why": "x" * 100_000})
+            http._child_socket.recv(100)
+        http.open()
+        status = 0
+        while status != 200:
+            response = pool.submit(ask, port, "/healthz")
+            while not response.done():
+                if select.select([http.descriptor], [], [], 0.01)[0]:
+                    http.send_report(report)
+            status, body = response.result()
+    assert json.loads(body)["why"] == report["why"]
 
 
 # --- listening addresses --------------------------------------------------------------------------

@@ -1,16 +1,15 @@
 """`dynamo node stop`: find a node's process, check that stopping is safe, and wait for its exit.
 
-The process is identified by its lock on the data directory, which, unlike a PID file, cannot go
-stale. An in-memory node has no lock and is identified by its client port.
+A node is running if its data directory is locked, or, for an in-memory node, its pid file. An
+in-memory node that has no such file is identified by its client port, which requires /proc.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
-import struct
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,14 +20,13 @@ from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text
+from dynamo.embedded.pidfile import ps_column
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
     from dynamo.server.config import Settings
 
 WAIT_S, POLL_S, SAY_EVERY_S = 30.0, 0.02, 3.0
-# struct flock of Linux on 64 bits: type, whence, start, length, process.
-_FLOCK = "@hhqqi4x"
 _LISTENING = "0A"  # of /proc/net/tcp
 
 
@@ -43,8 +41,9 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         return exits.OK
     if not pid:
         raise Refused(
-            f"{settings.name} is running, but its process is not visible. It may be in another "
-            "container: stop it there"
+            f"{settings.name} is running, but its process is not visible. It may still be "
+            "starting, belong to another user, or be in another container: try again, or stop it "
+            "there"
         )
     if not force:
         _check(shell, settings)
@@ -53,7 +52,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
         os.kill(pid, signal.SIGCONT)  # a paused process cannot handle SIGTERM
-    _await_end(shell, settings.name, pid, shell.timeout or WAIT_S)
+    _await_end(shell, settings, pid, shell.timeout or WAIT_S)
     _print_result(shell, settings.name, pid, time.monotonic() - began)
     return exits.OK
 
@@ -98,26 +97,105 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 
 def process_of(settings: Settings) -> int | None:
-    """The process that runs the node of these settings, None if there is none.
+    """Return the pid of the node, None if it is not running, or 0 if it cannot be identified."""
+    from dynamo.server.memory_pid import pid_path
 
-    What listens on its port may be another program, which must not be stopped.
-    """
     if settings.durability != "memory":
         return lock_holder(settings.data_dir / "LOCK")
+    if (pid := lock_holder(pid_path(settings), pid_path(settings))) is not None:
+        return pid
+    # Another program may be listening on the port, and must not be stopped.
     pid = listener(settings.client)
-    return pid if pid is not None and b"dynamo" in _command(pid) else None
+    return pid if pid is not None and "dynamo" in _command(pid) else None
 
 
-def lock_holder(file: Path) -> int | None:
-    """The process that holds the lock on `file`. Asking takes no lock."""
-    try:
-        with open(file, "rb+") as opened:
-            request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            reply = fcntl.fcntl(opened, fcntl.F_GETLK, request)
-    except OSError:
+def lock_holder(file: Path, pid_file: Path | None = None) -> int | None:
+    """Return the pid that has locked `file`, None if it is unlocked, or 0 if the pid is unknown.
+
+    `pid_file`, by default `pid` beside `file`, may be stale or from another pid namespace. Its pid
+    is checked against the open files that /proc shows, or else against the process's command line.
+    """
+    if not _is_locked(file):
         return None
-    kind, _, _, _, pid = struct.unpack(_FLOCK, reply)
-    return pid if kind != fcntl.F_UNLCK else None  # 0: a process that cannot be seen from here
+    try:
+        pid = int((pid_file or file.with_name("pid")).read_text())
+    except (OSError, ValueError):
+        pid = 0
+    visible, holders = set(), set()
+    for owner, entry, target in _descriptors():
+        visible.add(owner)
+        with suppress(OSError):
+            if target.endswith(f"/{file.name}") and entry.samefile(file):
+                holders.add(owner)
+    if holders or pid in visible:
+        return pid if pid in holders else holders.pop() if len(holders) == 1 else 0
+    if pid <= 0 or not _exists(pid):
+        return 0
+    command = _command(pid)  # empty if `ps` is not available
+    return pid if "dynamo" in command or not command else 0
+
+
+def _is_locked(file: Path) -> bool:
+    """Return whether another process has locked a file, without taking the lock."""
+    with suppress(OSError), open(file, "rb") as opened:
+        try:
+            os.lockf(opened.fileno(), os.F_TEST, 0)
+        except (BlockingIOError, PermissionError):
+            return True
+    return False
+
+
+def _exists(pid: int) -> bool:
+    """Return whether a process exists and this user may signal it."""
+    with suppress(OSError, OverflowError):
+        os.kill(pid, 0)
+        return True
+    return False
+
+
+def _command(pid: int) -> str:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+    except OSError:
+        return ps_column(pid, "args")
+
+
+def _ended(settings: Settings, pid: int) -> bool:
+    """Return whether the process has exited, even if its parent has not reaped it yet."""
+    try:
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].strip()
+    except OSError:
+        state = ps_column(pid, "state")
+    return state[0] in "ZX" if state else process_of(settings) != pid
+
+
+def _await_end(shell: Shell, settings: Settings, pid: int, seconds: float) -> None:
+    began = reported_at = time.monotonic()
+    while not _ended(settings, pid):
+        now = time.monotonic()
+        if now - began > seconds:
+            raise Unfinished(
+                f"{settings.name} (process {pid}) is still running {duration_text(seconds)} after "
+                "SIGTERM",
+                hint=f"Wait longer with --timeout, or run kill -9 {pid}: acknowledged writes keep "
+                "their configured durability",
+            )
+        if now - reported_at > SAY_EVERY_S:
+            reported_at = now
+            shell.notify(f"  still stopping, {duration_text(now - began)}")
+        time.sleep(POLL_S)
+
+
+# --- systems with /proc ---------------------------------------------------------------------------
+
+
+def _descriptors() -> Iterator[tuple[int, Path, str]]:
+    """Yield the pid, the link and the link's target for each descriptor that this user can see."""
+    for directory in Path("/proc").glob("[0-9]*/fd"):
+        with suppress(OSError):
+            for entry in directory.iterdir():
+                with suppress(OSError):  # closed since it was listed
+                    yield int(directory.parent.name), entry, os.readlink(entry)
 
 
 def listener(address: Address) -> int | None:
@@ -125,19 +203,7 @@ def listener(address: Address) -> int | None:
     inode = _listening_inode(address.port)
     if inode is None:
         return None
-    for directory in Path("/proc").glob("[0-9]*/fd"):
-        with suppress(OSError):
-            for entry in directory.iterdir():
-                if os.readlink(entry) == f"socket:[{inode}]":
-                    return int(directory.parent.name)
-    return None
-
-
-def _command(pid: int) -> bytes:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return b""
+    return next((pid for pid, _, target in _descriptors() if target == f"socket:[{inode}]"), None)
 
 
 def _listening_inode(port: int) -> str | None:
@@ -150,27 +216,3 @@ def _listening_inode(port: int) -> str | None:
         if state == _LISTENING and int(address.rpartition(":")[2], 16) == port:
             return inode
     return None
-
-
-def _ended(pid: int) -> bool:
-    """Whether the process is gone, or has ended and only waits for its parent to notice."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
-    except OSError:
-        return True
-
-
-def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
-    began = reported_at = time.monotonic()
-    while not _ended(pid):
-        now = time.monotonic()
-        if now - began > seconds:
-            raise Unfinished(
-                f"{name} (process {pid}) is still running {duration_text(seconds)} after SIGTERM",
-                hint=f"Wait longer with --timeout, or run kill -9 {pid}: acknowledged writes keep "
-                "their configured durability",
-            )
-        if now - reported_at > SAY_EVERY_S:
-            reported_at = now
-            shell.notify(f"  still stopping, {duration_text(now - began)}")
-        time.sleep(POLL_S)

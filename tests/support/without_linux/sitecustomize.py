@@ -1,0 +1,72 @@
+"""Hides the interfaces that macOS lacks from Python processes with this directory on their path.
+
+It also provides F_FULLFSYNC, and logs each sync to the file that SYNC_LOG names.
+"""
+
+import errno
+import fcntl
+import os
+import select
+import socket
+import sys
+import time
+
+HIDDEN = ("/proc/", "/sys/", "/dev/shm/")
+F_FULLFSYNC = 51
+real_fcntl, real_fsync, real_socketpair = fcntl.fcntl, os.fsync, socket.socketpair
+
+
+def check(path):
+    if isinstance(path, str | bytes | os.PathLike) and f"{os.fsdecode(path)}/".startswith(HIDDEN):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+
+
+def audit(event, arguments):
+    if event in ("open", "os.listdir", "os.scandir", "os.mkdir"):
+        check(arguments[0])
+
+
+class Checked:
+    """Wraps a function that takes a path and raises no audit event."""
+
+    def __init__(self, function):
+        self._function = function
+
+    def __call__(self, path, *args, **kwargs):
+        check(path)
+        return self._function(path, *args, **kwargs)
+
+
+def sync(descriptor, kind="partial"):
+    if log := os.environ.get("SYNC_LOG"):
+        with open(log, "a") as file:
+            print(kind, file=file)
+    real_fsync(descriptor)
+
+
+def control(descriptor, command, *args):
+    if command == F_FULLFSYNC:
+        return sync(descriptor, "full")
+    if command in (fcntl.F_GETLK, fcntl.F_SETLK, fcntl.F_SETLKW):  # `struct flock` differs
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+    return real_fcntl(descriptor, command, *args)
+
+
+def socketpair(family=socket.AF_UNIX, kind=socket.SOCK_STREAM, proto=0):
+    if kind == socket.SOCK_SEQPACKET:
+        raise OSError(errno.EPROTONOSUPPORT, os.strerror(errno.EPROTONOSUPPORT))
+    return real_socketpair(family, kind, proto)
+
+
+sys.addaudithook(audit)
+os.stat, os.lstat, os.readlink = Checked(os.stat), Checked(os.lstat), Checked(os.readlink)
+fcntl.F_FULLFSYNC, fcntl.fcntl, os.fsync, socket.socketpair = F_FULLFSYNC, control, sync, socketpair
+for module, names in {
+    os: "waitid fdatasync pipe2 eventfd memfd_create pidfd_open posix_fadvise posix_fallocate "
+    "sched_getaffinity sched_setaffinity getxattr O_DIRECT O_PATH O_TMPFILE",
+    select: "epoll",
+    socket: "SO_PEERCRED SOCK_CLOEXEC SOCK_NONBLOCK TCP_KEEPIDLE TCP_USER_TIMEOUT",
+    time: "CLOCK_BOOTTIME",
+}.items():
+    for name in names.split():
+        vars(module).pop(name, None)
