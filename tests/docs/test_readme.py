@@ -1,7 +1,7 @@
 """The examples and commands in README run as written.
 
-Its first two command blocks set up the project and run its tests. `.ci/run` takes the second block
-from README verbatim.
+Its first two command blocks set up the project and run its tests. CI takes both blocks from
+README verbatim.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None
     before, after = script.split('step "tests" ')
     assert "pip install" not in before, "README's command must install all that it needs"
     assert re.findall(r"pip install -q (.*)", after) == ["uwsgi '.[test-thorough]'"]
-    assert f"^```({'|'.join(COMMANDS)})$" in script
+    assert f"^```({'|'.join(COMMANDS)})$" in (ROOT / ".ci" / "common").read_text("utf-8")
 
 
 def test_readme_is_short(readme: str) -> None:
