@@ -4,7 +4,9 @@ A file system that failed and was remounted loses unsynced writes without a rebo
 have been unable to record the failure on that disk, or may have been killed before it noticed. The
 next process therefore checks two other signs that writes may be missing:
 
-  * A marker file in shared memory, named after the failed run.
+  * A marker file in shared memory, named after the failed run. Its absence proves nothing in a
+    new container, which has its own shared memory, or on a system without any. Each run therefore
+    records the identity of the marker directory.
   * The mount identity. A file system that stayed mounted has all its writes. Containers and systemd
     services get their own mounts, so the kernel's entry for the file system itself is compared
     where one exists.
@@ -35,16 +37,28 @@ SPARE_BYTES = 2 << 20  # needed for reopening, in addition to the space for flus
 
 
 def new_run_ids(path: Path) -> dict[str, Any]:
-    """The run and mount identifiers to store for the next run."""
-    return {"run": secrets.token_hex(8), "mount": _file_system_id(path)}
+    """The identifiers of the run, mount and marker directory, to store for the next run."""
+    with contextlib.suppress(OSError):
+        _create(_id_path())
+    return {"run": secrets.token_hex(8), "mount": _file_system_id(path), "markers": _directory_id()}
 
 
 def mark_failed(run: dict[str, Any]) -> None:
     """Record that the disk failed during this run."""
     with contextlib.suppress(OSError):
         _drop_oldest()
-    with contextlib.suppress(OSError):
-        os.close(os.open(_marker_path(run), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+    try:
+        _create(_marker_path(run))
+    except FileExistsError:
+        pass
+    except OSError:
+        with contextlib.suppress(OSError):
+            _id_path().unlink()  # needs neither free space nor a file descriptor
+
+
+def may_have_lost_marker(last: dict[str, Any]) -> bool:
+    """Whether a failure of the previous run could have left no marker for this process."""
+    return not last.get("markers") or last["markers"] != _directory_id()
 
 
 def clear_marker(last: dict[str, Any]) -> None:
@@ -85,6 +99,24 @@ def wait_for_space(why: str, path: Path) -> bool:
 
 def _marker_path(run: dict[str, Any]) -> Path:
     return MARKER_DIR / f"{PREFIX}{run['run']}"
+
+
+def _id_path() -> Path:
+    """An empty file that lasts as long as this user's markers, which systemd removes by owner."""
+    return MARKER_DIR / f"dynamo-markers-{os.geteuid()}"
+
+
+def _directory_id() -> str:
+    """Return an id that changes when the marker directory is replaced or emptied, or ""."""
+    try:
+        status = _id_path().lstat()
+    except OSError:
+        return ""
+    return f"{status.st_ino} {status.st_mtime_ns}"
+
+
+def _create(file: Path) -> None:
+    os.close(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
 
 def _drop_oldest() -> None:

@@ -85,8 +85,7 @@ def may_have_torn_log(path: Path) -> bool:
     """Whether unsynced pages of the log may be missing. Call this before opening the database."""
     try:
         known, _, about = (path / BOOT_ID_FILE).read_text().partition("\n")
-        lacks = known != boot_id() or (path / FAILURE_MARKER).exists()
-        return lacks or failures.may_have_lost_writes(json.loads(about or "{}"), path)
+        return _may_have_lost_cache(path, known, json.loads(about or "{}"))
     except (OSError, ValueError):
         return True  # corrupt, or written by a version without this file
 
@@ -100,9 +99,14 @@ def may_have_lost_unsynced(path: Path, last: dict[str, Any]) -> bool:
         return True
     if last.get("clean") or "system" not in last:  # earlier versions synced every write
         return False
-    if last["system"] != boot_id() or not boot_id() or (path / FAILURE_MARKER).exists():
+    return _may_have_lost_cache(path, last["system"], last)
+
+
+def _may_have_lost_cache(path: Path, last_boot: str, last: dict[str, Any]) -> bool:
+    """Whether a reboot, a remount or a disk failure since the last run cannot be ruled out."""
+    if last_boot != boot_id() or not last_boot or (path / FAILURE_MARKER).exists():
         return True
-    return failures.may_have_lost_writes(last, path)
+    return failures.may_have_lost_marker(last) or failures.may_have_lost_writes(last, path)
 
 
 def _may_have_lost_acknowledged(last: dict[str, Any]) -> bool:
