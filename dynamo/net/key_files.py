@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress
@@ -62,16 +63,15 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     try:
         status = path.stat()
         data = path.read_bytes()
+        exposed = private and not _is_private(path, status)
     except OSError as error:
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
-    mode = status.st_mode
-    # Kubernetes mounts a secret as root, and gives the pod's group read access.
-    mounted = status.st_uid == 0 and mode & 0o777 == 0o440
-    if private and mode & 0o077 and not mounted:
+    if exposed:
         raise SecretFileError(
-            f"the secret file {path} may be read or written by others (mode {mode & 0o777:o}): "
-            f"run chmod 600 {shlex.quote(str(path))}. If that has no effect, as on Windows drives "
-            "under WSL, use a directory in your Linux home"
+            f"the secret file {path} may be read or written by others "
+            f"(mode {status.st_mode & 0o777:o}): run chmod 600 {shlex.quote(str(path))}. "
+            "In Kubernetes, set defaultMode: 0440 on the volume and fsGroup on the pod instead. "
+            "Under WSL, chmod has no effect on Windows drives, so use your Linux home"
         )
     try:
         fields = json.loads(decode_text(data))
@@ -86,6 +86,17 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     except (ValueError, KeyError, TypeError):
         return None
     return chosen if all(type(value) is str for value in chosen.values()) else None
+
+
+def _is_private(path: Path, status: os.stat_result) -> bool:
+    """Whether only the owner, the group of a file owned by root, or one pod can read the file."""
+    mode = status.st_mode & 0o777
+    if not mode & 0o077 or (status.st_uid, mode) == (0, 0o440):
+        return True
+    # Only its pod can reach a Secret volume, whatever the mode. The volume is read-only, and its
+    # files are links into a directory named like "..2025_01_31_12_00_00.123".
+    in_volume = any(re.match(r"\.\.\d{4}_", part) for part in path.resolve().parts)
+    return in_volume and bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
 @dataclass(frozen=True, slots=True)
