@@ -1,30 +1,24 @@
-"""The Prometheus alerts on the metrics page: each fires on its fault, and none on a healthy ring.
+"""The shipped Prometheus alerts: each fires on its fault, and none on a healthy ring.
 
 Needs `promtool` (Debian: apt-get install prometheus).
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support.pages import DOCS, blocks
+from tests.support.pages import DOCS, ROOT, blocks
 
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 PROMTOOL = shutil.which("promtool")
-pytestmark = pytest.mark.skipif(
-    PROMTOOL is None, reason="needs promtool: apt-get install prometheus"
-)
-
-RULES = next(
-    block.text
-    for block in blocks((DOCS / "metrics.md").read_text("utf-8"))
-    if block.text.startswith("groups:")
-)
-MINUTES = 100
+RULES = ROOT / "dynamo" / "deploy" / "alerts.yaml"
+PAGE = (DOCS / "metrics.md").read_text("utf-8")
 NODES = ("n1", "n2", "n3")
 
 # Metric and its other labels -> the series that each healthy node reports, one sample per minute.
@@ -61,69 +55,195 @@ ILL = {
     "DynamoNodeDown": {'up{job="dynamo"': "0x100"},
     "DynamoNodeNotReady": {"dynamo_ready{": "0x100"},
     "DynamoSplit": {'dynamo_peers{state="down"': "1x100"},
-    "DynamoNodeStandsStill": {"dynamo_late_seconds{": "0.2x100"},
-    "DynamoLinkIsSlow": {'dynamo_probe_round_trip_seconds{peer="n4"': "0.001x80 0.2x20"},
-    "DynamoLinkLosesMessages": {'dynamo_probes_lost_ratio{peer="n4"': "0.2x100"},
-    "DynamoClockIsOff": {"dynamo_clock_ahead_seconds{": "-3x100"},
-    "DynamoRequestsFail": {'dynamo_requests_total{kind="get",outcome="timed_out"': "0+600x100"},
-    "DynamoSlow": {'dynamo_request_duration_seconds_bucket{kind="get",le="0.1"': "0+5000x100"},
-    "DynamoHintsPileUp": {'dynamo_hint_bytes{home="n4"': "600000000x100"},
-    "DynamoSiteLags": {'dynamo_site_lag_seconds{source="us",target="eu"': "0+60x100"},
-    "DynamoNotCompared": {"dynamo_oldest_unverified_arc_age_seconds{": "4000x100"},
-    "DynamoDamagedKeys": {"dynamo_damaged_keys{": "1x100"},
-    "DynamoDiskLosesRows": {"dynamo_unreadable_ranges_total{": "0x90 1x10"},
-    "DynamoTombstonesStay": {
+    "DynamoEventLoopLagHigh": {"dynamo_late_seconds{": "0.2x100"},
+    "DynamoLinkLatencyHigh": {'dynamo_probe_round_trip_seconds{peer="n4"': "0.001x80 0.2x20"},
+    "DynamoLinkPacketLoss": {'dynamo_probes_lost_ratio{peer="n4"': "0.2x100"},
+    "DynamoClockSkew": {"dynamo_clock_ahead_seconds{": "-3x100"},
+    "DynamoErrorRateHigh": {'dynamo_requests_total{kind="get",outcome="timed_out"': "0+600x100"},
+    "DynamoRequestLatencyHigh": {
+        'dynamo_request_duration_seconds_bucket{kind="get",le="0.1"': "0+5000x100"
+    },
+    "DynamoHintBacklogHigh": {'dynamo_hint_bytes{home="n4"': "600000000x100"},
+    "DynamoReplicationLagHigh": {'dynamo_site_lag_seconds{source="us",target="eu"': "0+60x100"},
+    "DynamoAntiEntropyStalled": {"dynamo_oldest_unverified_arc_age_seconds{": "4000x100"},
+    "DynamoCorruptKeys": {"dynamo_damaged_keys{": "1x100"},
+    "DynamoDiskReadErrors": {"dynamo_unreadable_ranges_total{": "0x90 1x10"},
+    "DynamoTombstonePurgeBlocked": {
         "dynamo_oldest_tombstone_age_seconds{": "90000x100",
         'dynamo_tombstones_kept_by{blocker="n4"': "1x100",
     },
-    "DynamoTransfersStandStill": {'dynamo_transfers{state="moving"': "0x100"},
+    "DynamoRebalanceStalled": {'dynamo_transfers{state="moving"': "0x100"},
     "DynamoDiskFull": {"dynamo_disk_free_bytes{": "800000000x100"},
-    "DynamoRestarts": {
+    "DynamoFrequentRestarts": {
         'process_start_time_seconds{job="dynamo"': "1700000000x70 1700000100+100x30"
     },
-    "DynamoFewDescriptors": {'process_open_fds{job="dynamo"': "900x100"},
+    "DynamoFileDescriptorsLow": {'process_open_fds{job="dynamo"': "900x100"},
 }
 
 
-def scraped_series(instead: dict[str, str]) -> list[dict[str, str]]:
+def scraped_series(instead: dict[str, str]) -> dict[str, str]:
     """Return the series that Prometheus scrapes when the first node reports `instead`."""
-    series = []
+    series = {}
     for node in NODES:
-        values = WELL | (instead if node == NODES[0] else {})
-        for start, shown in values.items():
+        for start, values in (WELL | (instead if node == NODES[0] else {})).items():
             comma = "" if start.endswith("{") else ","
-            series.append({"series": f'{start}{comma}instance="{node}"}}', "values": shown})
+            series[f'{start}{comma}instance="{node}"}}'] = values
     return series
 
 
-def fired(instead: dict[str, str], expected: list[str], folder: Path) -> str:
-    """Return promtool's complaints, or "" if exactly the expected alerts fire."""
-    (folder / "rules.yaml").write_text(RULES, "utf-8")
-    firing = {
-        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
-        "eval_time": f"{MINUTES - 1}m",
-        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected],
-    }
-    case = {"interval": "1m", "input_series": scraped_series(instead), "promql_expr_test": [firing]}
-    page = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": [case]}
-    (folder / "test.yaml").write_text(yaml.safe_dump(page), "utf-8")
-    assert PROMTOOL is not None
+def promtool(folder: Path, *arguments: str) -> str:
+    """Return promtool's errors, or "" if it succeeds."""
+    if PROMTOOL is None:
+        pytest.skip("needs promtool: apt-get install prometheus")
+    shutil.copy(RULES, folder)
     done = subprocess.run(
-        [PROMTOOL, "test", "rules", "test.yaml"],
-        cwd=folder, capture_output=True, text=True, check=False, timeout=60,
-    )  # fmt: skip
+        [PROMTOOL, *arguments], cwd=folder, capture_output=True, text=True, check=False, timeout=60
+    )
     return done.stdout + done.stderr if done.returncode else ""
 
 
+def run_rules(series: dict[str, str], checks: dict[str, Any], folder: Path) -> str:
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    case = {"interval": "1m", "input_series": inputs, **checks}
+    page = {"rule_files": [RULES.name], "evaluation_interval": "1m", "tests": [case]}
+    (folder / "test.yaml").write_text(yaml.safe_dump(page), "utf-8")
+    return promtool(folder, "test", "rules", "test.yaml")
+
+
+def fired(series: dict[str, str], expected: list[str], folder: Path) -> str:
+    """Return promtool's errors, or "" if the expected alerts fire at the end and no other ever."""
+    firing = 'ALERTS{alertstate="firing"}'
+    samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected]
+    checks = [
+        {"expr": f"group by (alertname) ({x})", "eval_time": "99m", "exp_samples": samples}
+        for x in (firing, f"max_over_time({firing}[100m])")
+    ]
+    return run_rules(series, {"promql_expr_test": checks}, folder)
+
+
 def test_each_alert_has_a_case() -> None:
-    rules = yaml.safe_load(RULES)["groups"][0]["rules"]
-    assert [rule["alert"] for rule in rules] == list(ILL)
+    rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
+    assert sorted(rule["alert"] for rule in rules) == sorted(ILL)
+
+
+def test_the_manual_names_only_existing_alerts() -> None:
+    current = re.sub(r"^\| `Dynamo\w+` ", "", PAGE, flags=re.MULTILINE)  # without earlier names
+    assert {"DynamoNodeDown", "DynamoClockSkew"} <= {*re.findall(r"Dynamo\w+", current)} <= {*ILL}
+
+
+def test_the_configurations_in_the_manual_are_valid(tmp_path: Path) -> None:
+    static, kubernetes = (yaml.safe_load(x.text) for x in blocks(PAGE) if "scrape_" in x.text)
+    del kubernetes["scrape_configs"][0]["kubernetes_sd_configs"]  # not in Debian's build
+    for config in static, kubernetes:
+        (tmp_path / "prometheus.yaml").write_text(yaml.safe_dump(config), "utf-8")
+        assert promtool(tmp_path, "check", "config", "prometheus.yaml") == ""
 
 
 def test_healthy_ring_fires_no_alert(tmp_path: Path) -> None:
-    assert fired({}, [], tmp_path) == ""
+    assert fired(scraped_series({}), [], tmp_path) == ""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ILL)
 def test_each_fault_fires_only_its_own_alert(name: str, tmp_path: Path) -> None:
-    assert fired(ILL[name], [name], tmp_path) == ""
+    assert fired(scraped_series(ILL[name]), [name], tmp_path) == ""
+
+
+# --- Stopped nodes and network partitions ---------------------------------------------------------
+
+DOWN, SPLIT = "DynamoNodeDown", "DynamoSplit"
+GONE, FAILS = "is not discovered", "fails its scrapes"
+
+
+class Reports(NamedTuple):
+    """The numbers of peers that a running node reports."""
+
+    up: int
+    down: int = 0
+    ready: bool = True
+
+
+def ring_series(*phases: list[Reports | str]) -> dict[str, str]:
+    """Return the series of nodes that spend five minutes in each phase and stay in the last."""
+    series = {}
+    for number, states in enumerate(zip(*phases, strict=True)):
+        minutes = [state for state in states for _ in range(5)]
+        minutes += states[-1:] * (100 - len(minutes))
+        labels = f'job="dynamo",instance="n{number}"'
+        series[f"up{{{labels}}}"] = " ".join(
+            {GONE: "stale", FAILS: "0"}.get(x, "1") for x in minutes
+        )
+        for field, name in [
+            ("up", f'dynamo_peers{{{labels},state="up"}}'),
+            ("down", f'dynamo_peers{{{labels},state="down"}}'),
+            ("ready", f"dynamo_ready{{{labels}}}"),
+        ]:
+            values = ("stale" if x in (GONE, FAILS) else int(getattr(x, field)) for x in minutes)
+            series[name] = " ".join(map(str, values))
+    return series
+
+
+THREE, FOUR, FIVE = ([Reports(size - 1)] * size for size in (3, 4, 5))
+LEFT = Reports(3, ready=False)  # has left a ring in which three nodes remain, and is still running
+SCENARIOS = {
+    "a scrape fails": ([THREE, [Reports(1, 1)] * 2 + [FAILS]], [DOWN]),
+    "a pod vanishes": ([THREE, [Reports(1, 1)] * 2 + [GONE]], [DOWN]),
+    "a pod was never discovered": ([[Reports(1, 1)] * 2 + [GONE]], [DOWN]),
+    "two pods vanish": ([THREE, [Reports(0, 2), GONE, GONE]], [DOWN]),
+    "all pods vanish": ([THREE, [GONE] * 3], [DOWN]),
+    "one pod vanishes and one fails": ([FIVE, [Reports(2, 2)] * 3 + [GONE, FAILS]], [DOWN]),
+    "a running node is not discovered": ([THREE, [*THREE[:2], GONE]], []),
+    "a pod gets a new address": ([[*THREE, GONE], [GONE, *THREE]], []),
+    "two nodes leave and stop": ([FIVE, [*THREE, LEFT, LEFT], [*THREE, GONE, GONE]], []),
+    "a pod vanishes after a scale-down": (
+        [FIVE, [*THREE, GONE, GONE], [Reports(1, 1)] * 2 + [GONE] * 3],
+        [DOWN],
+    ),
+    "a pod vanishes while a former member runs": (
+        [FOUR, [Reports(1, 1)] * 2 + [GONE, Reports(2, 1, ready=False)]],
+        [DOWN, "DynamoNodeNotReady"],
+    ),
+    "a node is isolated": ([THREE, [Reports(1, 1)] * 2 + [Reports(0, 2)]], [SPLIT]),
+    "a link breaks": ([THREE, [Reports(1, 1)] * 2 + [Reports(2)]], [SPLIT]),
+    "the sides have the same size": ([FOUR, [Reports(1, 2)] * 4], [SPLIT]),
+    "a node is isolated after a scale-down": (
+        [FIVE, [*THREE, GONE, GONE], [Reports(1, 1)] * 2 + [Reports(0, 2), GONE, GONE]],
+        [SPLIT],
+    ),
+    "a pod vanishes in a partition": ([FIVE, [Reports(1, 3)] * 4 + [GONE]], [DOWN, SPLIT]),
+    "a scrape fails in a partition": ([FIVE, [Reports(1, 3)] * 4 + [FAILS]], [DOWN, SPLIT]),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_stopped_nodes_are_distinguished_from_network_partitions(name: str, tmp_path: Path) -> None:
+    phases, expected = SCENARIOS[name]
+    assert fired(ring_series(*phases), expected, tmp_path) == ""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("states", "labels", "summary"),
+    [
+        ([Reports(2, 1)] * 3 + [GONE], {}, "a node is down and missing from service discovery"),
+        ([GONE] * 4, {"job": "dynamo"}, "service discovery finds no nodes"),
+        (
+            [Reports(2, 1)] * 3 + [FAILS],
+            {"job": "dynamo", "instance": "n3"},
+            "n3 is down or stalled",
+        ),
+    ],
+)
+def test_node_down_describes_its_cause_and_clears_when_the_node_is_removed(
+    states: list[Reports | str], labels: dict[str, str], summary: str, tmp_path: Path
+) -> None:
+    rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
+    (annotations,) = (rule["annotations"] for rule in rules if rule["alert"] == DOWN)
+    alert = {"exp_labels": labels, "exp_annotations": annotations | {"summary": summary}}
+    checks = [
+        {"alertname": DOWN, "eval_time": "7m", "exp_alerts": [alert]},
+        {"alertname": DOWN, "eval_time": "10m", "exp_alerts": []},
+    ]
+    series = ring_series(FOUR, states, [*THREE, GONE])
+    assert run_rules(series, {"alert_rule_test": checks}, tmp_path) == ""

@@ -1,4 +1,4 @@
-"""The metrics page, its alerts and the systemd unit agree with the node."""
+"""The metrics page, the alerts and the systemd unit agree with the node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dynamo.server.exposition import aged, format_metrics
 from dynamo.server.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
-from tests.support.pages import DOCS, ROOT, blocks
+from tests.support.pages import DOCS, ROOT
 from tests.support.stub_node import write_settings
 
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
@@ -31,6 +31,7 @@ pytest.importorskip("prometheus_client", reason="needs the metrics extra")
 
 PAGE = (DOCS / "metrics.md").read_text("utf-8")
 UNIT = ROOT / "dynamo" / "deploy" / "dynamo@.service"
+ALERTS = UNIT.with_name("alerts.yaml")
 METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")
 
 
@@ -82,11 +83,7 @@ def test_names_follow_the_conventions(node_metrics: NodeMetrics) -> None:
 
 
 def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics) -> None:
-    (rules,) = (
-        yaml.safe_load(block.text)["groups"][0]["rules"]
-        for block in blocks(PAGE)
-        if block.text.startswith("groups:")
-    )
+    rules = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"][0]["rules"]
     names = exported(node_metrics)
     assert len(rules) > 10
     for rule in rules:
@@ -145,14 +142,14 @@ def test_unit_restarts_on_failure_but_not_on_configuration_errors() -> None:
     assert "node start -c" in service["ExecStart"]
 
 
-def test_the_unit_comes_with_the_package() -> None:
+def test_the_unit_and_the_alerts_come_with_the_package() -> None:
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     given = [
         path
         for pattern in data["package-data"]["dynamo"]
         for path in (ROOT / "dynamo").glob(pattern)
     ]
-    assert UNIT in given
+    assert {UNIT, ALERTS} <= {*given}
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")

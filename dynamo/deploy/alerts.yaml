@@ -1,0 +1,143 @@
+# Prometheus alerting rules for one ring, whose nodes are all scraped by the job "dynamo".
+# See docs/metrics.md.
+groups:
+  - name: dynamo
+    rules:
+      # All nodes agree about a node that has stopped. In a network partition they disagree, or, if
+      # the sides have the same size, each reaches fewer nodes than are serving.
+      - alert: DynamoSplit
+        expr: >
+          max(dynamo_peers{state="down"}) > (count(up{job="dynamo"} == 0) or vector(0))
+          and (
+            max(dynamo_peers{state="down"}) > min(dynamo_peers{state="down"})
+            or min(sum by (instance) (dynamo_peers{state!="down"})) + 1
+              < count(up{job="dynamo"} == 1 unless on (instance) dynamo_ready == 0)
+          )
+        for: 2m
+        annotations:
+          summary: "network partition: running nodes cannot reach each other"
+          action: "run dynamo status to see the sides, and fix the network between them"
+      # A node that leaves service discovery has no `up` series, but its peers report it down until
+      # it leaves the ring. A network partition explains those reports if every node has a target.
+      - alert: DynamoNodeDown
+        expr: >
+          up{job="dynamo"} == 0
+          or absent(up{job="dynamo"})
+          or (
+            min(dynamo_peers{state="down"}) > (count(up{job="dynamo"} == 0) or vector(0))
+            unless on () (
+              ALERTS{alertname="DynamoSplit"}
+              and on () count(up{job="dynamo"}) > max(sum by (instance) (dynamo_peers))
+            )
+          )
+        for: 1m
+        annotations:
+          summary: >-
+            {{ if $labels.instance }}{{ $labels.instance }} is down or stalled
+            {{- else if $labels.job }}service discovery finds no nodes
+            {{- else }}a node is down and missing from service discovery{{ end }}
+          action: "run dynamo status and restart the node. If it will not return, run dynamo cluster remove or replace"
+      - alert: DynamoNodeNotReady
+        expr: dynamo_ready == 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} is running, but is not serving or does not count toward read quorums"
+          action: "GET /healthz gives the reason"
+      - alert: DynamoEventLoopLagHigh
+        expr: dynamo_late_seconds > 0.05 and dynamo_late_seconds > 5 * scalar(quantile(0.5, dynamo_late_seconds))
+        for: 2m
+        annotations:
+          summary: "{{ $labels.instance }} stalls repeatedly, which delays requests"
+          action: "check the machine with vmstat 1 (st, wa). Use dynamo node drain until it is fixed"
+      - alert: DynamoLinkLatencyHigh
+        expr: >
+          dynamo_probe_round_trip_seconds > 0.05 + 5 * quantile_over_time(0.5, dynamo_probe_round_trip_seconds[1d])
+          and dynamo_probe_round_trip_seconds > 5 * scalar(quantile(0.5, dynamo_probe_round_trip_seconds))
+        for: 5m
+        annotations:
+          summary: "latency from {{ $labels.instance }} to {{ $labels.peer }} is far above its usual level and that of other links"
+          action: "run dynamo links to see whether the node or the link is slow"
+      - alert: DynamoLinkPacketLoss
+        expr: dynamo_probes_lost_ratio > 0.125
+        for: 2m
+        annotations:
+          summary: "probes between {{ $labels.instance }} and {{ $labels.peer }} are being lost"
+          action: "run dynamo links to see whether the node or the link is at fault, and check its network"
+      - alert: DynamoClockSkew
+        expr: abs(dynamo_clock_ahead_seconds) > 0.5
+        for: 5m
+        annotations:
+          summary: "the clock of {{ $labels.instance }} is more than half a second off"
+          action: "correct it before other clocks drift too, and enable NTP with timedatectl"
+      - alert: DynamoErrorRateHigh
+        expr: >
+          sum(rate(dynamo_requests_total{outcome=~"unavailable|timed_out|overloaded|disk_full|not_ready|other"}[5m]))
+          / sum(rate(dynamo_requests_total[5m])) > 0.01
+        for: 5m
+        annotations:
+          summary: "more than 1 % of requests are failing"
+          action: "check the outcome label: unavailable and timed_out indicate node failures, overloaded too much load"
+      - alert: DynamoRequestLatencyHigh
+        expr: histogram_quantile(0.99, sum by (le, kind) (rate(dynamo_request_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        annotations:
+          summary: "p99 latency of {{ $labels.kind }} requests is above half a second"
+          action: "use dynamo_turn_duration_seconds to find the node with a slow disk or CPU"
+      - alert: DynamoHintBacklogHigh
+        expr: dynamo_hint_bytes > 512 * 1024 * 1024
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} has used half of its hint capacity for {{ $labels.home }}"
+          action: "restart or remove the target node. Beyond 1 GiB, anti-entropy replaces hinted handoff"
+      - alert: DynamoReplicationLagHigh
+        expr: min by (source, target) (dynamo_site_lag_seconds) > 60
+        for: 5m
+        annotations:
+          summary: "{{ $labels.target }} may lack over a minute of writes, which would be lost with {{ $labels.source }}"
+          action: "run dynamo status to see which node or link holds replication back"
+      - alert: DynamoAntiEntropyStalled
+        expr: dynamo_oldest_unverified_arc_age_seconds > 3600
+        for: 5m
+        annotations:
+          summary: "anti-entropy has not verified a partition of {{ $labels.instance }} for an hour"
+          action: "check whether a replica is down. If none is, run dynamo repair status"
+      - alert: DynamoCorruptKeys
+        expr: dynamo_damaged_keys > 0
+        for: 15m
+        annotations:
+          summary: "{{ $labels.instance }} has corrupt keys that no replica has repaired"
+          action: "run dynamo repair status to list them, and replace the disk"
+      - alert: DynamoDiskReadErrors
+        expr: increase(dynamo_unreadable_ranges_total[1h]) > 0
+        annotations:
+          summary: "{{ $labels.instance }} lost rows that were unreadable on disk"
+          action: "run dynamo doctor to see whether other replicas have them, and replace the disk"
+      - alert: DynamoTombstonePurgeBlocked
+        expr: dynamo_oldest_tombstone_age_seconds > 86400 and on (instance) sum by (instance) (dynamo_tombstones_kept_by) > 0
+        for: 1h
+        annotations:
+          summary: "tombstones have been waiting to be purged for a day"
+          action: "restart or remove the node named by dynamo_tombstones_kept_by"
+      - alert: DynamoRebalanceStalled
+        expr: dynamo_transfers{state="waiting"} > 0 and on (instance) dynamo_transfers{state="moving"} == 0
+        for: 15m
+        annotations:
+          summary: "rebalancing is stalled on {{ $labels.instance }}"
+          action: "run dynamo tasks to see what it is waiting for"
+      - alert: DynamoDiskFull
+        expr: dynamo_disk_free_bytes / dynamo_disk_size_bytes < 0.1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} has less than 10 % free disk space, and will reject writes when it runs out"
+          action: "free some space, or add a node"
+      - alert: DynamoFrequentRestarts
+        expr: changes(process_start_time_seconds{job="dynamo"}[1h]) > 2
+        annotations:
+          summary: "{{ $labels.instance }} restarted three times within an hour"
+          action: "check its log for the cause, such as a failing disk or lack of memory"
+      - alert: DynamoFileDescriptorsLow
+        expr: process_open_fds{job="dynamo"} / process_max_fds > 0.8
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} is running out of file descriptors"
+          action: "raise LimitNOFILE, and find the source of the connections"
