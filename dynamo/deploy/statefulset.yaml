@@ -3,6 +3,7 @@
 #     dynamo keys init secrets
 #     kubectl create secret generic dynamo --from-file=secrets
 #     kubectl apply -f dynamo/deploy/statefulset.yaml
+#     sh dynamo/deploy/rollout.sh    # after each later change
 
 # The seed name. It lists all pods, because they must find each other to become ready.
 apiVersion: v1
@@ -43,8 +44,13 @@ metadata:
 spec:
   serviceName: dynamo-peers
   replicas: 3
-  # No founder is ready until all three are running.
+  # A node is not ready until it reaches the others, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
+  # With Parallel, a rolling update deletes ready pods while others are unready, and ignores the
+  # disruption budget. After changing the template, run rollout.sh.
+  updateStrategy:
+    type: OnDelete
+    rollingUpdate: null  # removes the default from a StatefulSet that had no strategy
   selector:
     matchLabels: {app.kubernetes.io/name: dynamo}
   template:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pods import DEPLOY, compose, health_check, image_environment
+from tests.support.pods import DEPLOY, compose, health_check, image_environment, kubernetes_objects
 
 
 @pytest.mark.thorough
@@ -78,6 +78,20 @@ def test_the_health_check_of_the_image_ignores_proxy_settings(status: int) -> No
         with subprocess.Popen(argv, env={"http_proxy": f"http://{address}"}) as check:
             server.handle_request()
     assert check.returncode == (status != 200)
+
+
+def test_the_controller_starts_all_pods_together_and_replaces_none() -> None:
+    """test_kubernetes.py checks the effect of these settings."""
+    *_, budget, statefulset = (each["spec"] for each in kubernetes_objects())
+    assert statefulset["podManagementPolicy"] == "Parallel"
+    assert statefulset["updateStrategy"]["type"] == "OnDelete"
+    assert budget["maxUnavailable"] == 1
+
+
+def test_the_rollout_script_rejects_an_invalid_timeout() -> None:
+    argv = ["/bin/sh", DEPLOY / "rollout.sh"]
+    done = subprocess.run(argv, env={"TIMEOUT": "5m", "PATH": "/missing"}, capture_output=True)
+    assert (done.returncode, b"TIMEOUT" in done.stderr) == (2, True)
 
 
 def test_the_systemd_unit_keeps_the_disk_failure_marker() -> None:

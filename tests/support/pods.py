@@ -1,7 +1,7 @@
 """Runs the shipped container manifests in Linux namespaces, without a container engine.
 
-Each pod has its own network, host name, /etc and /var/lib. Names resolve only through its hosts
-file, and its network reaches only the other pods.
+Each pod has its own network, host name, /etc, /var/lib and /dev/shm. Names resolve only through
+its hosts file, and its network reaches only the other pods.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,12 +24,14 @@ import pytest
 import yaml
 
 from tests.support import ROOT
+from tests.support.mounts import write_secret_volume
 
 DEPLOY = ROOT / "dynamo" / "deploy"
 NET = "10.213.8"
 OPERATOR = "operator"  # the pod that has the bridge, and runs commands and clients
 ENTER = (
     'mount --bind "$0/lib" /var/lib && mount --bind "$0/etc" /etc && hostname "${0##*/}" '
+    "&& mount --bind -o ro /etc/dynamo /etc/dynamo && mount -t tmpfs shm /dev/shm "
     '&& cd /var/lib/dynamo && exec "$@"'
 )
 
@@ -146,11 +149,14 @@ class Pods:
             ip(self._namespaces[OPERATOR], pair, f"link set {pod} master eth0 up")
         ip(own, "link set lo up", "link set eth0 up")
         etc, manifest = self.directory / pod / "etc", self.manifest
-        shutil.copytree(self.directory / "secrets", etc / "dynamo")
-        (etc / "dynamo").chmod(0o755)
-        for file in (etc / "dynamo").iterdir():
-            os.chown(file, manifest.secret_owner, manifest.user)
-            file.chmod(manifest.secret_mode)
+        secrets = self.directory / "secrets"
+        if manifest.secret_owner == 0:
+            write_secret_volume(secrets, etc / "dynamo", manifest.secret_mode, manifest.user)
+        else:
+            shutil.copytree(secrets, etc / "dynamo").chmod(0o755)
+            for file in (etc / "dynamo").iterdir():
+                os.chown(file, manifest.secret_owner, manifest.user)
+                file.chmod(manifest.secret_mode)
         (etc / "nsswitch.conf").write_text("hosts: files\n")
         (etc / "host.conf").write_text("multi on\n")
         for cache in Path("/etc").glob("ld.so.cache"):
@@ -222,6 +228,12 @@ class Pods:
     def execute(self, pod: str, *argv: str) -> subprocess.CompletedProcess[str]:
         options = self._options(pod, argv, {})
         return subprocess.run(**options, capture_output=True, timeout=240, check=False)
+
+    def script(self, pod: str) -> str:
+        """Return a shell script that passes its arguments to `dynamo` in a pod."""
+        options = self._options(pod, ("dynamo",), {})
+        variables = [f"{name}={value}" for name, value in options["env"].items()]
+        return f'exec env {shlex.join([*variables, *options["args"]])} "$@"\n'
 
     def dynamo(self, line: str, code: int = 0, pod: str = OPERATOR) -> str:
         done = self.execute(pod, "dynamo", *line.split())
