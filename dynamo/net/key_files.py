@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dynamo.fsync import sync_descriptor
 from dynamo.textfile import decode_text
 
 
@@ -34,7 +35,7 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
         with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(json.dumps(fields) + "\n")
             file.flush()
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
         if replace:
             draft.replace(path)
             return True
