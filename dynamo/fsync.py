@@ -25,3 +25,11 @@ def sync_descriptor(descriptor: int) -> None:
             if error.errno not in _UNSUPPORTED:
                 raise
     os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Like `sync_descriptor`, but without the file's timestamps where the system allows that."""
+    if hasattr(os, "fdatasync") and not hasattr(_fcntl, "F_FULLFSYNC"):
+        os.fdatasync(descriptor)
+    else:
+        sync_descriptor(descriptor)

@@ -38,6 +38,8 @@ class NodeStatus:
     drained: bool | None = None
     # "" if a member does not support sites. Earlier programs compare instances without it.
     site: str = field(default="", compare=False)
+    # The storage engine: "rocksdb", "sqlite" or "memory". None if the node did not respond.
+    engine: str | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -122,6 +124,7 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
         keys=reply["keys"],
         hints=sum(reply["hints"].values()),
         drained=bool(reply.get("draining")),
+        engine=survey.engine(name),
     )
 
 
@@ -148,6 +151,7 @@ def status_json(
         kept += ["corrupt", "gaps", "door", "counting", "behind"]
         node |= {key: reply.get(key) for key in kept}
         node |= {"version": survey.version(name), "build": reply.get("build")}
+        node["engine"] = survey.engine(name)
         node["began_empty"] = bool(reply.get("began_empty"))
         nodes.append(node | dict(zip(("primary", "replica"), shares[name], strict=True)))
     return {

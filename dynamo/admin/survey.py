@@ -174,6 +174,12 @@ class Survey(NamedTuple):
         reply = self.replies.get(name)
         return None if reply is None else str(reply.get("version", FIRST_VERSION))
 
+    def engine(self, name: str) -> str | None:
+        """Return a node's storage engine, or None if it did not respond."""
+        if (reply := self.replies.get(name)) is None:
+            return None
+        return reply.get("engine") or ("memory" if reply["durability"] == "memory" else "rocksdb")
+
     def versions(self) -> dict[str, list[str]]:
         """Group responding nodes by version, and by build where builds differ."""
         groups: dict[str, dict[str, list[str]]] = {}

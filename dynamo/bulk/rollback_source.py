@@ -25,7 +25,7 @@ from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.backup import BackupError, read_manifest
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import SalvageReader
+    from dynamo.storage.salvage import SalvageReader
 
 BUCKETS_LISTED = 1_000
 

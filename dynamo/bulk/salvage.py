@@ -36,7 +36,7 @@ from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import MissingRange, SalvageReader
+    from dynamo.storage.salvage import MissingRange, SalvageReader
 
 CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
 _INACTIVE = (".before-", ".part")  # in the names of replaced and incomplete data directories
@@ -97,9 +97,14 @@ def salvage_keys(
 
 
 def salvage_store(
-    directory: Path, into: Path, older: bool, progress: ProgressCallback
+    directory: Path, into: Path, older: bool, progress: ProgressCallback, engine: str | None = None
 ) -> tuple[SalvageTotals, UnreadableData]:
-    """Copy the readable rows of one node's store into a new data directory."""
+    """Copy the readable rows of one node's store into a new data directory.
+
+    `engine` defaults to that of the source.
+    """
+    from dynamo.storage.offline import write_store
+
     stores = find_stores(directory)
     if len(stores) > 1:
         raise Refused(
@@ -116,7 +121,8 @@ def salvage_store(
     totals = SalvageTotals()
     with open_stores(stores, target.parent, older) as readers:
         store = readers[name]
-        totals.keys = store.write(target, start_step(progress, "rows written", store.count))
+        advance = start_step(progress, "rows written", store.count)
+        totals.keys = write_store(store, target, engine or store.engine, advance)
         return totals, UnreadableData.of(readers)
 
 
@@ -149,7 +155,7 @@ def open_stores(
 ) -> Iterator[dict[str, SalvageReader]]:
     """Open the stores, keeping temporary files under `near`."""
     from dynamo.storage import StoreLocked
-    from dynamo.storage.offline import SalvageReader
+    from dynamo.storage.offline import open_salvage_reader
 
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
@@ -157,7 +163,7 @@ def open_stores(
     try:
         with ExitStack() as stack:
             yield {
-                name: stack.enter_context(SalvageReader(path, scratch / name, older))
+                name: stack.enter_context(open_salvage_reader(path, scratch / name, older))
                 for name, path in stores.items()
             }
     except StoreLocked as error:

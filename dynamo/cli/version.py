@@ -25,11 +25,13 @@ def version(shell: Shell) -> None:
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
     from dynamo.server.metrics import build_fingerprint
+    from dynamo.storage.disk_store import FORMAT
+    from dynamo.storage.engines import has_rocksdb
 
     program = {
         "version": VERSION,
         "build": build_fingerprint(),
-        "format": _format(),
+        "format": FORMAT,
         "protocol": PROTOCOL,
         "python": platform.python_version(),
     }
@@ -38,27 +40,15 @@ def version(shell: Shell) -> None:
         node_versions = survey and {name: survey.version(name) for name in survey.ring.nodes}
         shell.emit(program | {"nodes": node_versions})
         return
-    storage = f"storage format {program['format']}" if program["format"] else "no storage"
     shell.print(
-        f"dynamo {VERSION} (build {program['build']}), {storage}, protocol {PROTOCOL}, "
-        f"Python {program['python']}"
+        f"dynamo {VERSION} (build {program['build']}), storage format {FORMAT}, "
+        f"protocol {PROTOCOL}, Python {program['python']}"
     )
-    if not program["format"]:
-        shell.print(
-            "Disk storage requires rocksdict, which is not installed. Clients do not need it."
-        )
+    if not has_rocksdb():
+        shell.print("rocksdict is not installed, so new data directories use SQLite.")
     if survey is not None:
         silent = f"; {join_words(survey.silent)}: no response" if survey.silent else ""
         shell.print(escaped(f"Ring {survey.ring.cluster}: {describe_versions(survey)}{silent}"))
-
-
-def _format() -> int | None:
-    """Return the storage format version, or None if disk storage is not installed."""
-    try:
-        from dynamo.storage.rocks import FORMAT
-    except ModuleNotFoundError:
-        return None
-    return FORMAT
 
 
 def _ring(shell: Shell) -> Survey | None:

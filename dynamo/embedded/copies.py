@@ -19,6 +19,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.ring import Member
 from dynamo.embedded.layout import HOST, NodeEntry
+from dynamo.storage.engines import engine_of
 from dynamo.storage.file_identity import identity_of, is_same
 
 LOCATION_FILE = "ring.place"
@@ -65,7 +66,7 @@ def make_independent(
     Safe to repeat after an interruption: the new secret is deterministic and is written last.
     Raises ConfigurationError.
     """
-    # Imported late, so that the application loads the native storage library only for a copy.
+    # Imported late, because only a copy needs them.
     from dynamo.net.key_files import SecretFileError
     from dynamo.server import separate_ring
     from dynamo.storage import StoreDamaged, StoreError
@@ -76,7 +77,7 @@ def make_independent(
             return  # no node has ever started
         secret = separate_ring.derive_secret(before, str(path), identity_of(path))
         folders = {entry.name: path / entry.name / "data" for entry in entries}
-        held = {name: data for name, data in folders.items() if (data / "CURRENT").exists()}
+        held = {name: data for name, data in folders.items() if engine_of(data)}
         weights = separate_ring.weights(next(iter(held.values()))) if held else {}
         members = [
             Member(x.name, HOST, x.client_port, x.peer_port, x.zone, weights.get(x.name, 1))

@@ -19,7 +19,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, Config, check_site_name
 from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown_name_error
-from dynamo.storage import DURABILITIES
+from dynamo.storage import DURABILITIES, ENGINES
 
 # The settings in which `local` differs from a node's defaults. Options override them.
 LOCAL = {
@@ -33,7 +33,7 @@ LOCAL = {
     "background_timeout_ms": 2_000,
 }
 IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
-IN_NODE = ("interval_ms", "requests_per_s", "log", "log_level")
+IN_NODE = ("engine", "interval_ms", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
 HOST = "127.0.0.1"
@@ -68,6 +68,8 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
         raise ConfigurationError(
             f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}"
         )
+    if (engine := options.get("engine", ENGINES[0])) not in ENGINES:
+        raise ConfigurationError(f"engine must be one of {', '.join(ENGINES)}, not {engine!r}")
     for name in options:
         if name not in CORE_DEFAULTS and name not in IN_NODE:
             raise ConfigurationError(unknown_name_error("option", name, [*CORE_DEFAULTS, *IN_NODE]))

@@ -8,12 +8,12 @@
       n2/ ...
 
 A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
-hints. On the same file system its tables are hard links, which take no extra space until the store
-replaces them.
+hints. On the same file system RocksDB's tables are hard links, which take no extra space until the
+store replaces them. A SQLite database is copied.
 
 A node detects that its directory was restored. It uses new actors, does not count toward read
 quorums until it has synced, and merges its data with the other replicas (see `replica`, `rollback`,
-`rocks`). The same procedure therefore restores one node of a running ring or all nodes of a lost
+`runs`). The same procedure therefore restores one node of a running ring or all nodes of a lost
 one. A backup restored with another ring's configuration becomes part of that ring, and keeps
 neither the addresses nor the secret of the original (see `convert`).
 """
@@ -31,7 +31,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from threading import Thread
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -40,6 +40,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
+from dynamo.storage.engines import choose_engine
 from dynamo.storage.synced import sync, write_synced
 
 log = logging.getLogger("dynamo.server")
@@ -66,6 +67,35 @@ def secret_path(file: Path) -> Path:
 Finish = Callable[[], reports.Backup]
 
 
+class Snapshot(Protocol):
+    """The state of a store at one moment, which any thread can save to a new directory."""
+
+    def save(self, target: Path) -> None: ...
+
+    def close(self) -> None: ...
+
+
+@runtime_checkable
+class Snapshots(Protocol):
+    """A store whose `checkpoint` is slow, but which can keep its state while that is copied."""
+
+    def snapshot(self) -> Snapshot: ...
+
+
+class _Staged:
+    """A checkpoint in the data directory, as a snapshot."""
+
+    def __init__(self, store: Store, path: Path) -> None:
+        store.checkpoint(path)
+        self._path = path
+
+    def save(self, target: Path) -> None:
+        _move_checkpoint(self._path, target)
+
+    def close(self) -> None:
+        shutil.rmtree(self._path, ignore_errors=True)
+
+
 def begin(
     store: Store, settings: Settings, file: Path, into: str, contents: reports.BackupContents
 ) -> Finish:
@@ -74,8 +104,8 @@ def begin(
     That function can run in any thread, and returns the contents of `backup.json`, including the
     extra fields in `contents`. Both steps raise BackupError.
 
-    The node is blocked during this call, so it only hard-links the tables next to the store.
-    Copying them to another file system can take minutes, and happens in the second step.
+    The node is blocked during this call, so it only hard-links the tables next to the store, or
+    starts a read transaction. Copying can take minutes, and happens in the second step.
     """
     folder = Path(into)
     if not folder.is_absolute():
@@ -84,12 +114,12 @@ def begin(
     checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store, so never copied
     try:
         shutil.rmtree(checkpoint, ignore_errors=True)  # left by a node that crashed during a backup
-        store.checkpoint(checkpoint)
+        snapshot = store.snapshot() if isinstance(store, Snapshots) else _Staged(store, checkpoint)
     except OSError as error:
         raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
         raise BackupError(str(error)) from None
-    return partial(_finish, checkpoint, folder, settings, file, contents, began)
+    return partial(_finish, snapshot, folder, settings, file, contents, began)
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
@@ -98,14 +128,14 @@ def _cannot_write(path: Path, error: Exception) -> BackupError:
 
 
 def _finish(
-    checkpoint: Path,
+    snapshot: Snapshot,
     folder: Path,
     settings: Settings,
     file: Path,
     contents: reports.BackupContents,
     began: float,
 ) -> reports.Backup:
-    """Move a checkpoint to its destination, and add the backup's other files.
+    """Save a snapshot at its destination, and add the backup's other files.
 
     The node accesses the destination only here, because that disk may be unresponsive.
     """
@@ -116,7 +146,7 @@ def _finish(
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
-        _move_checkpoint(checkpoint, draft / DATA)
+        snapshot.save(draft / DATA)
         configuration, secret = _read_settings(file)
         (draft / CONFIG_FILE).write_bytes(configuration)
         _write_secret(secret, draft / SECRET)
@@ -133,8 +163,11 @@ def _finish(
         sync(target.parent)
     except (OSError, ValueError) as error:
         raise _cannot_write(draft, error) from None
+    except StoreError as error:
+        shutil.rmtree(draft, ignore_errors=True)
+        raise BackupError(str(error)) from None
     finally:
-        shutil.rmtree(checkpoint, ignore_errors=True)
+        snapshot.close()
     return {**manifest, "path": str(target)}
 
 
@@ -248,6 +281,10 @@ def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> Non
         )
     if settings.durability == "memory":
         raise BackupError(f'{settings.name} keeps nothing on disk: its durability is "memory"')
+    try:
+        choose_engine(backup / DATA, settings.engine)
+    except StoreError as error:
+        raise BackupError(str(error)) from None
 
 
 Converter = Callable[[Path], None]

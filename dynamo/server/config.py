@@ -1,6 +1,6 @@
 """Node settings: a TOML file with environment overrides, validated before use.
 
-    [node]      name data_dir client peer metrics key_file zone durability interval_ms
+    [node]      name data_dir client peer metrics key_file zone engine durability interval_ms
                 requests_per_s faults log log_level listen drain_ms
     [cluster]   name secret_file admin_key seeds founders bootstrap_expect n r w partitions
                 first_site
@@ -58,7 +58,7 @@ from dynamo.server.initial_keys import (
     shared_keys,
 )
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
-from dynamo.storage import DURABILITIES
+from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
@@ -94,6 +94,9 @@ class NodeSection(msgspec.Struct, forbid_unknown_fields=True):
     # Replicas of a key go to different zones where possible. (A joining node's weight is not a node
     # setting: use `dynamo cluster join --weight`.)
     zone: str = ""
+    # The storage engine: "rocksdb", "sqlite", or "auto" for that of the data directory. For a new
+    # directory, "auto" is RocksDB if it is installed.
+    engine: str = "auto"
     # "fsync": synced before any acknowledgement. "interval": synced every interval_ms, so a power
     # failure may lose that much on this replica. "memory": lost when the process exits.
     durability: str = "fsync"
@@ -184,6 +187,7 @@ class Settings:
     founders: tuple[str, ...] = ()
     listen: str = ""
     drain_ms: int = 0
+    engine: str = "auto"
 
     def bound(self, advertised: Address) -> Address:
         """The address to bind for the client or peer port."""
@@ -264,6 +268,7 @@ def load(
         founders=founders,
         listen=node.listen,
         drain_ms=node.drain_ms,
+        engine=node.engine,
     )
 
 
@@ -414,6 +419,7 @@ def _validation_message(section: str, values: dict[str, Any], error: str) -> str
 def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Member]) -> Member:
     """Validate the [node] section, and return this node as its peers will see it."""
     choices = (
+        ("engine", ENGINES),
         ("durability", DURABILITIES),
         ("log", LOG_FORMATS),
         ("log_level", LOG_LEVELS),

@@ -15,7 +15,8 @@ still be syncing partitions, for which it does not count toward R, or it may not
 yet and reject clients. The "ready" and "closed" fields of STATUS report this.
 
 After a failed commit, memory is ahead of the disk. The process then exits immediately, without
-sending frames or running destructors, and the next start reads the actual state from disk.
+sending frames or running destructors, and the next start reads the actual state from disk. After
+corruption in a SQLite store, it closes its sockets and starts again by itself (see `rebuild`).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -44,7 +45,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
-from dynamo.server import backup, logs, ports
+from dynamo.server import backup, logs, ports, rebuild
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import ConfigError, Settings, load
@@ -64,7 +65,16 @@ from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.timing import RequestStats
-from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
+from dynamo.storage import (
+    MemoryStore,
+    Store,
+    StoreCorrupt,
+    StoreDamaged,
+    StoreError,
+    StoreFailed,
+    open_store,
+)
+from dynamo.storage.engines import SQLITE
 
 log = logging.getLogger("dynamo.server")
 
@@ -73,6 +83,7 @@ LINGER_MS = 100
 # RocksDB's suffix for an incomplete checkpoint.
 UNFINISHED = ".tmp"
 ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
+CORRUPTION_RESTARTS_MAX = 3
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -101,7 +112,8 @@ def start(
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
-        code = _serve(settings, path, wake, exit_with_stdin, 1 if exit_with_stdin else ports.TRIES)
+        tries = 1 if exit_with_stdin else ports.TRIES
+        code = _serve_and_rebuild(settings, partial(_serve, path, wake, exit_with_stdin, tries))
         if code == STOPPED and exit_with_stdin and (run_file := os.environ.get("DYNAMO_RUN_FILE")):
             Path(run_file).unlink(missing_ok=True)  # tells `dynamo.local` that this was no crash
         return code
@@ -109,14 +121,42 @@ def start(
         return _end(error, where)
 
 
-def _serve(settings: Settings, path: Path, wake: int, exit_with_stdin: bool, tries: int) -> int:
+class _Attempt:
+    """What a running node must release to start again after its store turns out to be corrupt."""
+
+    def __init__(self) -> None:
+        self.resources = ExitStack()
+        self.is_stopping = False
+
+
+def _serve_and_rebuild(settings: Settings, serve: Callable[[Settings, _Attempt], int]) -> int:
+    """Call `serve`, and again after corruption that requires a new store (see `rebuild`)."""
+    restarts = 0
+    while True:
+        attempt = _Attempt()
+        try:
+            return serve(rebuild.effective_settings(settings), attempt)
+        except StoreDamaged as error:
+            rebuild.begin(settings.data_dir, error)
+        except StoreCorrupt as error:
+            restarts += 1
+            if attempt.is_stopping or restarts > CORRUPTION_RESTARTS_MAX:
+                raise
+            log.error(f"{error}. Stopped serving, to check the store")
+        attempt.resources.close()
+        gc.unfreeze()
+
+
+def _serve(
+    path: Path, wake: int, exit_with_stdin: bool, tries: int, settings: Settings, attempt: _Attempt
+) -> int:
     """Run the node once it has an address and its ports, and again if the address changes."""
     stops = [wake, 0] if exit_with_stdin else [wake]
     memory = MemoryStore() if settings.durability == "memory" else None  # survives such a change
     with closing(Discovery(settings)) as discovery:
         while address := _await_address(discovery, stops):
             try:
-                if (code := _run(discovery, address, path, stops, memory)) is not None:
+                if (code := _run(discovery, address, path, stops, memory, attempt)) is not None:
                     return code
             except StartError as error:
                 tries -= 1
@@ -144,34 +184,33 @@ def _await_address(discovery: Discovery, stops: list[int]) -> str:
 
 
 def _run(
-    discovery: Discovery, address: str, path: Path, stops: list[int], memory: Store | None
+    discovery: Discovery,
+    address: str,
+    path: Path,
+    stops: list[int],
+    memory: Store | None,
+    attempt: _Attempt,
 ) -> int | None:
     """Run the node at one IP address. Returns the exit code, or None if the address changed."""
     settings = discovery.settings_at(address)
     _raise_descriptor_limit()
     if settings.key is not None:
         os.umask(0o077)  # keep the store and audit log private to this user
-    http = HttpProcess(settings.name, settings.metrics) if settings.metrics is not None else None
-    store = memory or _open_store(settings)
-    for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED):  # they hold old tables
-        shutil.rmtree(settings.data_dir / left, ignore_errors=True)
-    table = _cache_table(settings)
+    resources = attempt.resources
+    http = None
+    if settings.metrics is not None:
+        http = resources.enter_context(closing(HttpProcess(settings.name, settings.metrics)))
+    store = memory or _open_store(settings, resources)
+    table = _cache_table(settings, resources)
     node = _make_node(settings, store, table)
     settings = replace(settings, config=node.config)
     lifecycle = Lifecycle(settings, node, discovery, address)
-    watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
+    watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, attempt, x) for x in stops}
     timing = RequestStats(settings.config.timeout_ms_max)
     metrics = NodeMetrics(settings, node, timing)
     node.inspection.handlers["metrics"] = metrics.report
     if http is not None:
         watch[http.descriptor] = lambda: http.send_report(metrics.report())
-
-    def begin_backup(into: str) -> backup.Finish:
-        contents: reports.BackupContents = {
-            "keys": node.replica.keys,
-            "ring_version": node.table.version,
-        }
-        return backup.begin(store, settings, path, into, contents)
 
     def close(linger_ms: int) -> None:
         if table is not None:
@@ -182,8 +221,11 @@ def _run(
         node.close()
         if store is not memory:
             store.close(clean=True)
+        resources.pop_all()
 
+    begin_backup = partial(_begin_backup, store, settings, path, node)
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage)
+    resources.callback(server.close)
     try:
         server.open()
         if http is not None:
@@ -210,6 +252,16 @@ def _run(
     return FAILED if was_duplicate else STOPPED
 
 
+def _begin_backup(
+    store: Store, settings: Settings, path: Path, node: Node, into: str
+) -> backup.Finish:
+    contents: reports.BackupContents = {
+        "keys": node.replica.keys,
+        "ring_version": node.table.version,
+    }
+    return backup.begin(store, settings, path, into, contents)
+
+
 def _loop(
     settings: Settings,
     store: Store,
@@ -231,8 +283,12 @@ def _loop(
         "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
     }
 
+    peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
+
     def between_turns(now_ms: int) -> bool:
         reclaimer.poll(now_ms)
+        if store.engine == SQLITE:
+            peers.poll(now_ms)
         if table is not None:
             table.update(node.cluster, now_ms)
         return lifecycle.is_over(now_ms)
@@ -242,26 +298,33 @@ def _loop(
     server.turn(0)
     if settings.durability == "memory":
         record_pid(settings)
-    _announce(settings)
+    _announce(settings, store.engine)
     server.run(between_turns)
     return node.duplicates.should_restart(monotonic_ms())
 
 
-def _open_store(settings: Settings) -> Store:
-    return open_store(
+def _open_store(settings: Settings, resources: ExitStack) -> Store:
+    store = open_store(
         settings.data_dir,
         settings.durability,
         settings.label,
         settings.name,
         interval_ms=settings.interval_ms,
         monotonic=time.monotonic,
+        engine=settings.engine,
     )
+    resources.callback(store.close, clean=False)
+    for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED):  # they hold old tables
+        shutil.rmtree(settings.data_dir / left, ignore_errors=True)
+    return store
 
 
-def _cache_table(settings: Settings) -> CacheTable | None:
+def _cache_table(settings: Settings, resources: ExitStack) -> CacheTable | None:
     """Return the table for client caches, if `dynamo.local` has asked for one."""
     path = os.environ.get(PATH_VARIABLE)
-    return CacheTable(Path(path), settings.client.port) if path else None
+    if not path:
+        return None
+    return resources.enter_context(closing(CacheTable(Path(path), settings.client.port)))
 
 
 def _make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
@@ -299,7 +362,7 @@ def _make_node(settings: Settings, store: Store, table: CacheTable | None = None
     return node
 
 
-def _announce(settings: Settings) -> None:
+def _announce(settings: Settings, engine: str) -> None:
     addresses = {"client": str(settings.client), "peer": str(settings.peer)}
     if settings.metrics is not None:
         addresses["metrics"] = str(settings.metrics)
@@ -307,7 +370,8 @@ def _announce(settings: Settings) -> None:
     with suppress(OSError):  # a closed stdout is no reason to stop serving
         print(json.dumps(line), flush=True)
     _notify_systemd("READY=1")
-    log.info("serving", extra={"data": {**addresses, "durability": settings.durability}})
+    storage = {"durability": settings.durability, "engine": engine}
+    log.info("serving", extra={"data": addresses | storage})
 
 
 def _notify_systemd(state: str) -> None:
@@ -336,8 +400,9 @@ def _ignore_signal(number: int, frame: FrameType | None) -> None:
     """Do nothing: the signal is reported through the wakeup pipe."""
 
 
-def _stop(lifecycle: Lifecycle, descriptor: int) -> None:
+def _stop(lifecycle: Lifecycle, attempt: _Attempt, descriptor: int) -> None:
     if _stop_requested(descriptor):
+        attempt.is_stopping = True
         lifecycle.stop(monotonic_ms())
 
 

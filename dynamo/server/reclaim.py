@@ -1,9 +1,9 @@
 """Decides when to compact the store, so that disk space returns after deletes and expiry.
 
-While writes continue, RocksDB's own compactions bound the obsolete data. This module covers a data
-set that shrinks: it compacts once the stored bytes or rows are well below their peak since the
-previous compaction. The row count also covers partitions that moved to another node, and tombstones
-from before a restart.
+While writes continue, RocksDB's own compactions bound the obsolete data, and SQLite reuses its free
+pages. This module covers a data set that shrinks: it compacts once the stored bytes or rows are
+well below their peak since the previous compaction. The row count also covers partitions that moved
+to another node, and tombstones from before a restart.
 
 On a nearly full disk, the store pauses RocksDB's own compactions. This module then also compacts
 when the files grow faster than the data, because overwrites leave obsolete data too.
@@ -32,6 +32,8 @@ class Job(Protocol):
 
     @property
     def running(self) -> bool: ...
+
+    def advance(self) -> None: ...
 
 
 @runtime_checkable
@@ -90,6 +92,8 @@ class Reclaimer:
         if now_ms < self._sample_ms or (store := self._store) is None:
             return
         self._sample_ms = now_ms + SAMPLE_MS
+        if self._job is not None:
+            self._job.advance()
         volume = self._volume()
         self._peak = Volume(max(self._peak.size, volume.size), max(self._peak.rows, volume.rows))
         if now_ms < self._check_ms:

@@ -1,7 +1,7 @@
-"""The storage engines: `rocks` on disk and `memory`. Start reading at `contract`.
+"""The storage engines: `rocks` and `sqlite` on disk, and `memory`. Start reading at `contract`.
 
-`open_store` picks the engine from the configured durability. The core receives a store and never
-imports this package.
+`open_store` picks the engine (see `engines`). The core receives a store and never imports this
+package.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 from dynamo.storage.contract import (
     DURABILITIES,
     Store,
+    StoreCorrupt,
     StoreDamaged,
     StoreError,
     StoreFailed,
@@ -19,12 +20,15 @@ from dynamo.storage.contract import (
     StoreMismatch,
     StoreUnusable,
 )
+from dynamo.storage.engines import AUTO, ENGINES, SQLITE, choose_engine
 from dynamo.storage.memory import MemoryStore
 
 __all__ = [
     "DURABILITIES",
+    "ENGINES",
     "MemoryStore",
     "Store",
+    "StoreCorrupt",
     "StoreDamaged",
     "StoreError",
     "StoreFailed",
@@ -44,8 +48,12 @@ def open_store(
     interval_ms: int = 1000,
     monotonic: Callable[[], float] | None = None,
     reserve_bytes: int | None = None,
+    engine: str = AUTO,
 ) -> Store:
-    """Open the store of `node` in `cluster`: RocksDB at `path`, or a MemoryStore for "memory".
+    """Open the store of `node` in `cluster`: a database at `path`, or a MemoryStore for "memory".
+
+    `engine` is one of ENGINES. "auto" means that of the directory, and for a new one RocksDB if it
+    is installed, or else SQLite.
 
     `interval_ms` and `monotonic` (a clock in seconds) are needed only for "interval" durability.
     `reserve_bytes` is the free disk space below which `has_free_space` returns False. It defaults
@@ -54,21 +62,20 @@ def open_store(
     """
     if durability not in DURABILITIES:
         raise ValueError(f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}")
+    if engine not in ENGINES:
+        raise ValueError(f"engine must be one of {', '.join(ENGINES)}, not {engine!r}")
     if durability == "memory":
         return MemoryStore()
     if path is None:
         raise ValueError(f'durability "{durability}" needs a data directory')
     if durability == "interval" and (monotonic is None or interval_ms < 1):
         raise ValueError('durability "interval" needs a clock and interval_ms >= 1')
-    # Imported here, so that clients and in-memory stores do not need the native library.
-    try:
-        from dynamo.storage.rocks import RocksStore
-    except ModuleNotFoundError as error:
-        if error.name != "rocksdict":
-            raise
-        raise StoreUnusable(
-            f'durability "{durability}" needs RocksDB: run pip install rocksdict on a Python '
-            'version that it supports, or choose durability = "memory"'
-        ) from None
+    # Imported here, so that clients and in-memory stores load neither native library.
+    arguments = path, durability, cluster, node, interval_ms, monotonic, reserve_bytes
+    if choose_engine(path, engine) == SQLITE:
+        from dynamo.storage.sqlite.store import SqliteStore
 
-    return RocksStore(path, durability, cluster, node, interval_ms, monotonic, reserve_bytes)
+        return SqliteStore(*arguments)
+    from dynamo.storage.rocks import RocksStore
+
+    return RocksStore(*arguments)

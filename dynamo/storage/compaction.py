@@ -68,6 +68,9 @@ class Compaction:
     def running(self) -> bool:
         return self._thread.is_alive()
 
+    def advance(self) -> None:
+        """Do nothing: the thread does the work."""
+
     def cancel(self) -> None:
         """Stop the compaction and wait for its thread. The database must be closed afterwards."""
         if self.running:

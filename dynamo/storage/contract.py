@@ -12,10 +12,11 @@ Invariants
   S1  A batch is atomic across any crash.
   S2  At "fsync", a commit survives a power failure. At "interval", it survives a process crash, and
       also a power failure once `interval_ms` has passed and another commit has run.
-  S3  A failed commit or read stops the store: every later call raises StoreFailed. Corruption that
-      can be repaired by dropping unreadable rows is not a failure, except in META or RING.
+  S3  A failed commit or read stops the store: every later call raises StoreFailed. With RocksDB,
+      corruption that can be repaired by dropping unreadable rows is not a failure, except in META
+      or RING.
   S4  An unreadable row is never silently missing: its range is reported as lost (`report_losses`)
-      before any call returns without it.
+      before any call returns without it, or the store fails.
 
 S3 is needed because after a failed fsync the kernel may mark the lost pages clean, so the next
 commit succeeds although earlier ones never reached the disk ("fsyncgate", 2018). Only a new process
@@ -40,6 +41,8 @@ DURABILITIES = ("fsync", "interval", "memory")
 PAGE_ROWS = 256
 PAGE_BYTES = 1 << 20
 
+QUARANTINE_DIR = "damaged"  # in a data directory: corrupt files, kept for inspection
+
 Page = tuple[list[Row], bytes | None]
 
 
@@ -49,6 +52,10 @@ class StoreError(Exception):
 
 class StoreFailed(StoreError):
     """A commit or read failed. The node must exit without acknowledging the batch."""
+
+
+class StoreCorrupt(StoreFailed):
+    """A commit or read found corruption that the engine does not repair."""
 
 
 class StoreLocked(StoreError):
@@ -78,7 +85,7 @@ class Store(CoreStore, Protocol):
 def pages(read: Callable[[bytes, int], Page], start: bytes, limit: int | None) -> Iterator[Row]:
     """Yield up to `limit` rows from `read(start, rows_max) -> (rows, start of the next page)`.
 
-    Both engines scan through here, so that a scan interleaved with writes sees the same rows in the
+    All engines scan through here, so that a scan interleaved with writes sees the same rows in the
     simulator as on disk.
     """
     left = limit if limit is not None else PAGE_ROWS

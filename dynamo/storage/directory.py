@@ -1,4 +1,4 @@
-"""Creates, locks and opens a data directory, and explains why that failed.
+"""Opens a RocksDB data directory, and explains why that failed.
 
 rocksdict raises a bare Exception for every failure, so errors are classified by the text that
 RocksDB 9 produces. Unrecognized text becomes a plain StoreError.
@@ -30,9 +30,7 @@ from rocksdict import DBRecoveryMode, Rdict
 from dynamo.storage.contract import (
     StoreDamaged,
     StoreError,
-    StoreLocked,
     StoreMismatch,
-    StoreUnusable,
 )
 from dynamo.storage.database import (
     POINT_IN_TIME,
@@ -41,11 +39,11 @@ from dynamo.storage.database import (
     is_unlocked,
     open_rocksdb,
 )
-from dynamo.storage.losses import Losses
+from dynamo.storage.locking import locked_error, prepare_directory
+from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.repair import manifest
 from dynamo.storage.repair.bit_flips import repair_log
-from dynamo.storage.repair.blocks import BLOCKS_MAX, Gap, fix_bit_flips
-from dynamo.storage.synced import sync
+from dynamo.storage.repair.blocks import BLOCKS_MAX, fix_bit_flips
 
 log = logging.getLogger("dynamo.storage")
 
@@ -76,7 +74,7 @@ def open_database(path: Path, log_may_be_torn: bool) -> Opened:
 
     `log_may_be_torn` says that unsynced pages of the write-ahead log may be missing.
     """
-    _prepare_directory(path)
+    prepare_directory(path)
     try:
         return _recover(path, log_may_be_torn)
     except OSError as error:
@@ -181,10 +179,7 @@ def opening_error(path: Path, error: str) -> StoreError:
     if not locked_here and any(os.strerror(number) in words for number in _ENVIRONMENT_ERRORS):
         return StoreError(f"cannot open the data directory {path}: {error}")
     if locked_here or "While lock file" in words:
-        return StoreLocked(
-            f"{path} is in use by another node{_owner(path)}. Two nodes cannot share a data "
-            "directory: stop that node, or choose another directory."
-        )
+        return locked_error(path)
     if error.startswith("Corruption") or "No such file" in words:
         return StoreDamaged(
             f"{path} is corrupt and cannot be repaired: {error}. Keep it, and run `dynamo salvage "
@@ -196,37 +191,3 @@ def opening_error(path: Path, error: str) -> StoreError:
             f"{path} holds a database of another program. Give the node an empty directory."
         )
     return StoreError(f"cannot open the data directory {path}: {error}")
-
-
-def _owner(path: Path) -> str:
-    # Use a separate file: closing RocksDB's LOCK file anywhere in a process releases the lock.
-    try:
-        return f" (process {int((path / 'pid').read_text())})"
-    except (OSError, ValueError):
-        return ""
-
-
-def _prepare_directory(path: Path) -> None:
-    try:
-        _create(path)
-    except OSError as error:
-        denied = isinstance(error, PermissionError)
-        advice = ". Choose a path that this user may write" if denied else ""
-        raise StoreError(
-            f"cannot create the data directory {path}: {error.strerror}{advice}"
-        ) from error
-    if not path.is_dir():
-        raise StoreUnusable(
-            f"{path} is a file; the data directory must be a directory, or be absent"
-        )
-    if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        raise StoreError(f"the data directory {path} cannot be read and written by this user")
-
-
-def _create(path: Path) -> None:
-    if path.exists():
-        return
-    _create(path.parent)
-    path.mkdir(mode=0o700, exist_ok=True)
-    # Otherwise a power failure could lose the directory after the first acknowledged write.
-    sync(path.parent)

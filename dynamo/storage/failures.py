@@ -15,7 +15,6 @@ next process therefore checks two other signs that writes may be missing:
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import secrets
 import shutil
@@ -23,7 +22,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dynamo.storage import database
 from dynamo.storage.file_identity import mount_id
 
 MARKER_DIR = Path("/dev/shm")
@@ -81,16 +79,10 @@ def may_have_lost_writes(last: dict[str, Any], path: Path) -> bool:
     )
 
 
-def wait_for_space(why: str, path: Path) -> bool:
-    """Whether a write failed on a full disk that has space again. Waits briefly for space.
-
-    A compaction can fill the disk, fail, and delete its output. A failed append does not endanger
-    acknowledged writes, unlike a failed sync.
-    """
-    if "While appending" not in why or os.strerror(errno.ENOSPC) not in why:
-        return False
+def wait_for_space(path: Path, log_bytes: int) -> bool:
+    """Wait briefly until a full disk has room to flush a log, and return whether it has."""
     until_s = time.monotonic() + DISK_FULL_WAIT_S
-    while shutil.disk_usage(path).free < database.log_bytes(path) + SPARE_BYTES:
+    while shutil.disk_usage(path).free < log_bytes + SPARE_BYTES:
         if time.monotonic() > until_s:
             return False
         time.sleep(0.02)

@@ -9,27 +9,34 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
-
-from rocksdict import Rdict
+from typing import NamedTuple
 
 from dynamo.core.base import spaces
-from dynamo.storage.repair.blocks import Gap, Unrepairable, corrupt_table, repair_table
 from dynamo.storage.synced import write_synced
 
 LOSSES_FILE = "lost.json"
-REPAIRS_MAX = 100  # tables repaired per run; beyond that, the disk is failing and needs an operator
 
 Range = tuple[int, bytes, bytes | None]  # space, and start <= key < end in it
+
+
+class Gap(NamedTuple):
+    """A range of storage keys, start <= key < end, in which rows were lost.
+
+    `stale` lists keys whose latest version was lost, exposing an older one.
+    """
+
+    start: bytes
+    end: bytes
+    stale: list[bytes]
 
 
 class Losses:
     """The lost ranges that the core has not yet acknowledged with a commit."""
 
-    __slots__ = ("_path", "_repairs", "gaps")
+    __slots__ = ("_path", "gaps")
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._repairs = 0
         self.gaps: list[Gap] = []
         try:
             for start, end, stale in json.loads((path / LOSSES_FILE).read_bytes()):
@@ -40,23 +47,9 @@ class Losses:
         except ValueError:  # the file is corrupt, so any row may have been lost
             self.gaps = [Gap(b"", b"\xff", [])]
 
-    def prepare(self, database: Rdict, why: str, near: bytes) -> tuple[str, Gap | None]:
-        """Repair a copy of the table named in an error, and record any lost range.
-
-        Returns the table's name and that range. Raises Unrepairable or an I/O error.
-        """
-        table = corrupt_table(why)
-        if not table or self._repairs >= REPAIRS_MAX:
-            raise Unrepairable(why)
-        self._repairs += 1
-        gap = repair_table(self._path, database, why, near)
-        if gap is not None:
-            self.add(gap)
-        return table, gap
-
-    def add(self, gap: Gap) -> None:
-        """Record a lost range. Call this before installing the repaired table."""
-        self.gaps.append(gap)
+    def add(self, *gaps: Gap) -> None:
+        """Record lost ranges. Call this before installing a repaired table."""
+        self.gaps += gaps
         entries = [
             [gap.start.hex(), gap.end.hex(), [key.hex() for key in gap.stale]] for gap in self.gaps
         ]

@@ -50,6 +50,7 @@ class CorruptRange(NamedTuple):
 
 class MemoryStore:
     durability = "memory"
+    engine = "memory"
 
     def __init__(self) -> None:
         self.unclean = False

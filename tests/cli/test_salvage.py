@@ -23,6 +23,7 @@ from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage import offline, open_store
 from dynamo.storage.directory import open_database
+from dynamo.storage.salvage import MissingRange
 
 pytestmark = pytest.mark.thorough
 
@@ -303,7 +304,7 @@ def test_salvage_and_a_running_node_lock_each_other_out(
         "open_store(Path(sys.argv[1]), 'fsync', 'ring', 'n1')"
     )
     data = copy / "n1/data"
-    with offline.SalvageReader(data, tmp_path / "draft"):
+    with offline.open_salvage_reader(data, tmp_path / "draft"):
         done = subprocess.run([sys.executable, "-c", opens, data], capture_output=True, check=False)
     assert b"StoreLocked" in done.stderr
 
@@ -321,7 +322,7 @@ def test_full_disk_is_reported_and_leaves_no_files(
     def is_full(*_: Any) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(offline, "copy_readable", is_full)
+    monkeypatch.setattr("dynamo.storage.rocks_offline.copy_readable", is_full)
     code, words = refused(capfdbinary, ring / "n1", "--into", tmp_path / "new")
     assert code == exits.FAILED
     assert "TMPDIR" in words
@@ -331,7 +332,7 @@ def test_full_disk_is_reported_and_leaves_no_files(
 def test_the_summary_counts_ranges_that_it_does_not_list(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ranges = [("n1", offline.MissingRange(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
+    ranges = [("n1", MissingRange(OBJECTS, None, None))] * (command.LISTED_MAX + 2)
     missing = UnreadableData(rows=9, ranges=ranges, uncounted=[], older=0, any=True)
     command._print_summary(Shell(False, None, None), SalvageTotals(), missing, None)
     assert "and 2 more ranges" in capsys.readouterr().err

@@ -76,17 +76,14 @@ def test_clients_and_commands_need_no_storage_engine() -> None:
             [sys.executable, "-c", CLIENT, ring.url], capture_output=True, text=True, timeout=60
         )
     assert (done.returncode, done.stderr) == (0, "")
-    first, version, *_ = done.stdout.splitlines()
-    assert first == "{'x': 1} 1"
-    assert "no storage" in version
+    assert done.stdout.splitlines()[0] == "{'x': 1} 1"
+    assert "new data directories use SQLite" in done.stdout
 
 
 def test_a_node_without_the_storage_engine_says_what_to_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "rocksdict", None)
-    for name in ("rocks", "directory"):
-        monkeypatch.delitem(sys.modules, f"dynamo.storage.{name}", raising=False)
     with pytest.raises(StoreUnusable, match="pip install rocksdict") as caught:
-        open_store(tmp_path, "fsync", "shop", "n1")
+        open_store(tmp_path, "fsync", "shop", "n1", engine="rocksdb")
     assert exit_code(caught.value) == REFUSED, "a start is not to be tried again and again"

@@ -10,7 +10,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.oracle import Oracle
-from dynamo.storage.offline import SalvageReader
+from dynamo.storage.offline import open_salvage_reader
 
 Rows = dict[bytes, bytes]  # storage key -> record
 
@@ -25,7 +25,7 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
     for name in names:
         with (
             tempfile.TemporaryDirectory(dir=ring.parent) as folder,
-            SalvageReader(ring / name / "data", Path(folder, "draft")) as store,
+            open_salvage_reader(ring / name / "data", Path(folder, "draft")) as store,
         ):
             held[name] = dict(store.rows(OBJECTS))
             for gap in store.gaps:

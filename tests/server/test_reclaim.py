@@ -45,7 +45,7 @@ class FakeStore:
         return self.has_space
 
     def compact(self):
-        self.jobs.append(SimpleNamespace(running=True, error=""))
+        self.jobs.append(SimpleNamespace(running=True, error="", advance=lambda: None))
         return self.jobs[-1]
 
     def started_by(self, second):

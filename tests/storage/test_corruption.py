@@ -32,14 +32,16 @@ from typing import Any
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 import dynamo
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.embedded.pidfile import until
-from dynamo.storage import StoreError, database, rocks, runs
+from dynamo.storage import StoreError, database, disk_store, runs
 from dynamo.storage.directory import open_database
-from dynamo.storage.offline import SalvageReader
+from dynamo.storage.offline import open_salvage_reader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import corrupt_store
@@ -225,7 +227,7 @@ class Kill:
     def leave(self) -> Path:
         """Return the directory as the process left it. After a kill this is a copy, because the
         traceback may keep the original open for a while."""
-        rocks._stopped.clear()  # as in a new process
+        disk_store._stopped.clear()  # as in a new process
         if not self.where:
             return self._path
         shutil.rmtree(self._path, ignore_errors=True)  # an abandoned database may be compacting
@@ -350,7 +352,7 @@ class Trial(Ring):
             self.wrong.append(f"n1 failed again: {why}")
         self.outcome = "restarted"
         self.stores["n1"].close(clean=False)
-        rocks._stopped.clear()
+        disk_store._stopped.clear()
         self.start("n1")
 
     # --- checks -----------------------------------------------------------------------------------
@@ -664,7 +666,7 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
         assert {key: value["n"] for key, value in held.items()} == known
     copies: dict[bytes, list[bytes]] = {}
     for name in pids:
-        with SalvageReader(path / name / "data", tmp_path / name) as store:
+        with open_salvage_reader(path / name / "data", tmp_path / name) as store:
             for storage_key, record in store.rows(OBJECTS):
                 copies.setdefault(storage_key, []).append(record)
             assert store.gaps == []

@@ -30,9 +30,9 @@ from dynamo.storage import (
     MemoryStore,
     StoreFailed,
     database,
+    disk_store,
     failures,
     open_store,
-    rocks,
     runs,
 )
 from tests.nemesis.machines import build_shim
@@ -106,7 +106,7 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
 
 def reopen(path: Path) -> Any:
     """Open the store as a new process would."""
-    rocks._stopped.clear()
+    disk_store._stopped.clear()
     return open_store(path, "fsync", "ring", "n1")
 
 

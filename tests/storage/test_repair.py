@@ -17,8 +17,10 @@ from typing import Any
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
-from dynamo.storage import StoreFailed, database, rocks, runs
+from dynamo.storage import StoreFailed, database, disk_store, runs
 from dynamo.storage.losses import LOSSES_FILE
 from dynamo.storage.repair.bit_flips import flipped_bit, repair_log
 from dynamo.storage.repair.blocks import DRAFT
@@ -201,7 +203,7 @@ def test_corrupt_metadata_fails_the_store_and_makes_the_next_start_unclean(
     with pytest.raises(StoreFailed, match="metadata is lost"):
         list(store.scan(META))
     store.close()
-    rocks._stopped.clear()
+    disk_store._stopped.clear()
     store, losses = open_with_losses(path)
     assert (store.unclean, losses) == (True, [])
     assert 3_900 < len(list(store.scan(META))) < 4_000

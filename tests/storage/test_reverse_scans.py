@@ -1,4 +1,4 @@
-"""Both stores scan in reverse, over the open batch and past corruption."""
+"""All stores scan in reverse, over the open batch and past corruption."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ import pytest
 from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
 from dynamo.storage import contract, open_store
 from tests.support.corrupt_store import Rows, check_rows, open_with_losses, overwrite, tables
+from tests.support.engines import ENGINES
 
 
-@pytest.mark.parametrize("durability", ["memory", "interval"])
-def test_a_reverse_scan_is_the_forward_scan_reversed(durability, tmp_path, monkeypatch):
+@pytest.mark.parametrize("engine", ["auto", *ENGINES])
+def test_a_reverse_scan_is_the_forward_scan_reversed(engine, tmp_path, monkeypatch):
     monkeypatch.setattr(contract, "PAGE_ROWS", 3)
     rng = random.Random(1)
-    store = open_store(tmp_path / "n1", durability, "ring", "n1", monotonic=lambda: 0.0)
+    durability = "memory" if engine == "auto" else "interval"
+    path = tmp_path / "n1"
+    store = open_store(path, durability, "ring", "n1", monotonic=lambda: 0.0, engine=engine)
 
     def key() -> bytes:
         return bytes(rng.choices(b"\0a\xff", k=rng.randrange(4)))
@@ -34,6 +37,7 @@ def test_a_reverse_scan_is_the_forward_scan_reversed(durability, tmp_path, monke
     store.close()
 
 
+@pytest.mark.rocksdb
 def test_a_reverse_scan_reports_a_corrupt_block_and_continues(tmp_path):
     rows = Rows(tmp_path / "n1")
     table = tables(rows.path)[-1]

@@ -1,4 +1,4 @@
-"""The store contract, tested on both the memory and the RocksDB engine.
+"""The store contract, tested on every engine.
 
 `die` simulates a crash with an unclean close: uncommitted rows are lost, and no clean shutdown is
 recorded. test_storage_crash.py kills real processes.
@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import random
 import shutil
+import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from rocksdict import Options, Rdict
 
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, RING, SITES_IN_USE
@@ -28,17 +27,16 @@ from dynamo.storage import (
     StoreLocked,
     StoreMismatch,
     file_identity,
+    offline,
     open_store,
-    rocks,
     runs,
 )
 from dynamo.storage.contract import PAGE_BYTES, PAGE_ROWS
-from dynamo.storage.database import MEMTABLE_BYTES
-from dynamo.storage.directory import open_database
+from tests.support.engines import ENGINES, on_each_engine
 
 
 class Disk:
-    """A store and its directory, so that a test can crash and reopen either engine."""
+    """A store and its directory, so that a test can crash and reopen any engine."""
 
     def __init__(self, engine: str, path: Path) -> None:
         self.engine = engine
@@ -46,7 +44,9 @@ class Disk:
         self.store: Store = self._open()
 
     def _open(self) -> Store:
-        return open_store(self.path, self.engine, "ring", "n1")
+        if self.engine == "memory":
+            return open_store(self.path, "memory", "ring", "n1")
+        return open_store(self.path, "fsync", "ring", "n1", engine=self.engine)
 
     def die(self) -> Store:
         """Simulate a crash and reopen the store on the same disk."""
@@ -72,7 +72,10 @@ class Disk:
 
 
 def break_database(store: Any, *calls: str) -> None:
-    """Make the database methods in `calls` fail as RocksDB does on an I/O error."""
+    """Make the database methods in `calls` fail as the engine does on an I/O error."""
+    is_sqlite = store.engine == "sqlite"
+    if is_sqlite:
+        calls = tuple({"write": "executemany", "get": "execute"}[call] for call in calls)
 
     class Broken:
         def __init__(self, below: Any) -> None:
@@ -84,12 +87,15 @@ def break_database(store: Any, *calls: str) -> None:
             return getattr(self._below, name)
 
         def _fail(self, *_: Any) -> None:
-            raise Exception("IO error: While fdatasync: Input/output error")
+            kind = sqlite3.OperationalError if is_sqlite else Exception
+            raise kind("IO error: While fdatasync: Input/output error")
 
-    store._db, store._rows = Broken(store._db), Broken(store._rows)
+    store._db = Broken(store._db)
+    if not is_sqlite:
+        store._rows = Broken(store._rows)
 
 
-@pytest.fixture(params=["memory", "fsync"])
+@pytest.fixture(params=["memory", *ENGINES])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     disk = Disk(request.param, tmp_path / "n1")
     yield disk
@@ -365,6 +371,7 @@ def test_failed_commit_makes_all_later_calls_fail(disk: Disk) -> None:
     disk.store.close()  # does not raise: the first error is the one to report
 
 
+@on_each_engine
 def test_failed_store_cannot_be_reopened_in_the_same_process(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "write")
@@ -376,6 +383,7 @@ def test_failed_store_cannot_be_reopened_in_the_same_process(tmp_path: Path) -> 
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 
 
+@on_each_engine
 def test_close_raises_if_its_final_write_fails(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "write")
@@ -384,6 +392,7 @@ def test_close_raises_if_its_final_write_fails(tmp_path: Path) -> None:
         store.close()
 
 
+@on_each_engine
 def test_read_error_fails_the_store_instead_of_returning_none(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "get")
@@ -416,6 +425,7 @@ def test_store_that_never_committed_stays_fresh(disk: Disk) -> None:
     assert not disk.restart().fresh
 
 
+@on_each_engine
 def test_wiped_directory_is_fresh_again(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     store = open_store(path, "fsync", "ring", "n1")
@@ -428,6 +438,7 @@ def test_wiped_directory_is_fresh_again(tmp_path: Path) -> None:
     store.close()
 
 
+@on_each_engine
 def test_directory_is_created_with_parents_and_mode_700(tmp_path: Path) -> None:
     path = tmp_path / "data" / "ring" / "n1"
     open_store(path, "fsync", "ring", "n1").close()
@@ -441,6 +452,7 @@ def test_directory_is_created_with_parents_and_mode_700(tmp_path: Path) -> None:
         ("ring", "n2", "belongs to node 'n1', not to 'n2'"),
     ],
 )
+@on_each_engine
 def test_the_directory_of_another_node_is_refused(
     tmp_path: Path, cluster: str, node: str, said: str
 ) -> None:
@@ -450,6 +462,7 @@ def test_the_directory_of_another_node_is_refused(
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()  # the refusal left it unlocked
 
 
+@on_each_engine
 def test_the_format_rises_with_the_features_in_use_and_never_falls(tmp_path: Path) -> None:
     formats = []
     for space, key in (META, b"other"), (RING, SITES_IN_USE), (META, groups.IN_USE):
@@ -462,6 +475,7 @@ def test_the_format_rises_with_the_features_in_use_and_never_falls(tmp_path: Pat
     assert formats == [1, 3, 3]
 
 
+@on_each_engine
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     identity = json.loads(store.get(META, b"store.identity") or b"")
@@ -473,17 +487,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 
 
-@pytest.mark.parametrize("raw", [True, False])
-def test_the_database_of_another_program_is_refused(tmp_path: Path, raw: bool) -> None:
-    options = Options(raw_mode=raw)
-    options.create_if_missing(True)
-    other = Rdict(str(tmp_path / "n1"), options)
-    other[b"name"] = b"value"
-    other.close()
-    with pytest.raises(StoreMismatch, match="another program"):
-        open_store(tmp_path / "n1", "fsync", "ring", "n1")
-
-
+@on_each_engine
 def test_open_directory_is_locked(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     with pytest.raises(StoreLocked, match=f"process {os.getpid()}"):
@@ -492,6 +496,7 @@ def test_open_directory_is_locked(tmp_path: Path) -> None:
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
 
 
+@on_each_engine
 def test_an_unfinished_scan_does_not_keep_the_directory_locked(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     fill(store, b"a", b"b")
@@ -501,6 +506,7 @@ def test_an_unfinished_scan_does_not_keep_the_directory_locked(tmp_path: Path) -
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
 
 
+@on_each_engine
 def test_file_in_place_of_the_directory_gives_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "n1").write_text("a file")
     with pytest.raises(StoreError, match="is a file"):
@@ -509,6 +515,7 @@ def test_file_in_place_of_the_directory_gives_a_clear_error(tmp_path: Path) -> N
         open_store(tmp_path / "n1" / "below", "fsync", "ring", "n1")
 
 
+@on_each_engine
 def test_directory_without_permission_gives_a_clear_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -517,30 +524,7 @@ def test_directory_without_permission_gives_a_clear_error(
         open_store(tmp_path, "fsync", "ring", "n1")
 
 
-@pytest.mark.parametrize("died_after", ["mkdir", "rocksdict-config.json", "MANIFEST", "first row"])
-def test_store_opens_after_an_interrupted_creation(tmp_path: Path, died_after: str) -> None:
-    path = tmp_path / "n1"
-    path.mkdir()
-    if died_after != "mkdir":
-        options = Options(raw_mode=True)
-        options.create_if_missing(True)
-        Rdict(str(path), options).close()
-    if died_after == "rocksdict-config.json":
-        for file in path.iterdir():
-            file.unlink()
-        (path / "rocksdict-config.json").touch()
-    elif died_after == "MANIFEST":
-        for file in [path / "CURRENT", *path.glob("*.log")]:
-            file.unlink()
-    store = open_store(path, "fsync", "ring", "n1")
-    assert store.fresh
-    fill(store, b"a")
-    store.close()
-    store = open_store(path, "fsync", "ring", "n1")
-    assert keys(store) == [b"a"]
-    store.close()
-
-
+@on_each_engine
 def test_invalid_durability_arguments_raise_value_error(tmp_path: Path) -> None:
     for path, durability in ((tmp_path, "sometimes"), (None, "fsync"), (tmp_path, "interval")):
         with pytest.raises(ValueError, match="durability"):
@@ -566,25 +550,22 @@ def count_syncs(store: Any) -> list[str]:
     """Return a list that records every sync and write to the database from now on."""
     seen: list[str] = []
 
-    class Watched:
-        def __init__(self, below: Any) -> None:
-            self._below = below
+    apply, sync_log = store._apply, store._sync_log
 
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._below, name)
+    def on_apply(deleted: Any, changes: Any, sync: bool) -> None:
+        before = len(seen)
+        apply(deleted, changes, sync)
+        seen[before:] = ["sync" if sync else "write"]
 
-        def write(self, batch: Any, options: Any) -> None:
-            seen.append("sync" if options.sync else "write")
-            self._below.write(batch, options)
+    def on_sync_log() -> None:
+        seen.append("flush")
+        sync_log()
 
-        def flush_wal(self, sync: bool) -> None:
-            seen.append("flush")
-            self._below.flush_wal(sync)
-
-    store._db = Watched(store._db)
+    store._apply, store._sync_log = on_apply, on_sync_log
     return seen
 
 
+@on_each_engine
 def test_interval_store_syncs_once_per_interval_and_on_request(tmp_path: Path) -> None:
     clock = Clock()
     store = open_interval(tmp_path / "n1", clock)
@@ -610,6 +591,7 @@ def test_interval_store_syncs_once_per_interval_and_on_request(tmp_path: Path) -
     store.close()
 
 
+@on_each_engine
 def test_fsync_store_syncs_every_non_empty_batch(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     seen = count_syncs(store)
@@ -631,6 +613,7 @@ def test_fsync_store_syncs_every_non_empty_batch(tmp_path: Path) -> None:
         ("fsync", False, False),
     ],
 )
+@on_each_engine
 def test_only_a_crash_with_interval_durability_is_unclean(
     tmp_path: Path, durability: str, clean: bool, unclean: bool
 ) -> None:
@@ -643,6 +626,7 @@ def test_only_a_crash_with_interval_durability_is_unclean(
     store.close()
 
 
+@on_each_engine
 def test_unclean_flag_persists_until_the_next_write(tmp_path: Path) -> None:
     store = open_interval(tmp_path / "n1", Clock())
     fill(store, b"a")
@@ -671,6 +655,7 @@ def a_broken_run(path: Path) -> None:
     store.close(clean=False)
 
 
+@on_each_engine
 def test_unsynced_write_is_suspect_only_after_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -695,6 +680,7 @@ def test_unsynced_write_is_suspect_only_after_a_reboot(
     store.close()
 
 
+@on_each_engine
 def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     a_broken_run(tmp_path / "n1")
     (tmp_path / "n1" / runs.FAILURE_MARKER).touch()
@@ -706,6 +692,7 @@ def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     store.close()
 
 
+@on_each_engine
 def test_only_an_fsync_store_writes_ahead_of_its_commit(tmp_path: Path) -> None:
     store = open_interval(tmp_path / "n1", Clock())
     fill(store, b"a")
@@ -717,23 +704,7 @@ def test_only_an_fsync_store_writes_ahead_of_its_commit(tmp_path: Path) -> None:
 # --- Encoding, disk space and files --------------------------------------------------------------
 
 
-def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: Any, **__: Any) -> None:
-        raise AssertionError("pickle was called")
-
-    for name in ("dumps", "loads", "dump", "load"):
-        monkeypatch.setattr(pickle, name, refuse)
-    store: Any = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    fill(store, b"a")
-    store.commit()
-    assert rows(store) == [(b"a", b"=a")]
-    assert store.get(OBJECTS, b"a") == b"=a"
-    assert store._db.get(b"\0a") == b"=a"  # stored verbatim
-    with pytest.raises(ValueError, match="raw mode"):
-        store._db.put(b"a", {"not": "bytes"})
-    store.close()
-
-
+@on_each_engine
 def test_free_space_below_the_reserve_is_detected_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -758,6 +729,7 @@ def test_free_space_below_the_reserve_is_detected_and_recovers(
     store.close()
 
 
+@on_each_engine
 def test_reserve_scales_down_on_a_small_disk_and_an_inaccessible_one_is_not_called_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -780,23 +752,6 @@ def test_reserve_scales_down_on_a_small_disk_and_an_inaccessible_one_is_not_call
     assert "not accessible" in store.directory_error()
     free = 0
     assert (store.has_free_space(), store.directory_error()) == (False, "")
-    store.close()
-
-
-def test_reopening_does_not_accumulate_log_files(tmp_path: Path) -> None:
-    for _ in range(8):
-        open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
-    assert len(list((tmp_path / "n1").glob("LOG*"))) <= 3
-
-
-def test_current_settings_apply_to_an_existing_database(tmp_path: Path) -> None:
-    options = Options(raw_mode=True)
-    options.create_if_missing(True)
-    options.set_write_buffer_size(1 << 20)
-    Rdict(str(tmp_path / "n1"), options).close()
-    store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    newest = max((tmp_path / "n1").glob("OPTIONS-*"))
-    assert f"write_buffer_size={MEMTABLE_BYTES}" in newest.read_text()
     store.close()
 
 
@@ -851,6 +806,7 @@ def test_unscanned_space_does_not_accumulate_deleted_keys() -> None:
     assert len(rows(store, IDS)) == 100
 
 
+@on_each_engine
 def test_restored_copy_of_a_directory_opens_unclean(tmp_path: Path) -> None:
     path, copy = tmp_path / "n1", tmp_path / "copy"
     store = open_store(path, "fsync", "ring", "n1")
@@ -905,6 +861,7 @@ def move(path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [own_again, close_to_others, link, move])
+@on_each_engine
 def test_chown_chmod_link_and_rename_are_not_mistaken_for_a_copy(
     tmp_path: Path, change: Any
 ) -> None:
@@ -916,6 +873,7 @@ def test_chown_chmod_link_and_rename_are_not_mistaken_for_a_copy(
     assert not run(path)
 
 
+@on_each_engine
 def test_moved_directory_is_not_mistaken_for_a_copy(tmp_path: Path) -> None:
     run(tmp_path / "n1")
     (tmp_path / "n1").rename(tmp_path / "n2")
@@ -939,6 +897,7 @@ def copy_as_rsync(path: Path, copy: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [shutil.copytree, copy_as_cp_r, copy_as_rsync, copy_by_links])
+@on_each_engine
 def test_copy_is_detected_with_any_copy_method_even_at_the_original_path(
     tmp_path: Path, how: Any
 ) -> None:
@@ -954,28 +913,26 @@ def test_copy_is_detected_with_any_copy_method_even_at_the_original_path(
 
 def run_record(path: Path) -> dict[str, Any]:
     """Return the run record that the last process left in the store."""
-    database = open_database(path, False)[0]
-    record = json.loads(database[rocks._RUN])
-    database.close()
-    return record
+    return json.loads(offline.read_space(path, META)[1][b"store.run"])
 
 
+@on_each_engine
 def test_run_record_of_an_earlier_release_is_checked_by_inode_and_ctime(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     run(path)
     record = run_record(path)
     file = (path / "place").stat()
     assert record["place"] == [file.st_ino, file.st_ctime_ns], "earlier releases check this field"
-    database = open_database(path, False)[0]
     del record["born"]
-    database[rocks._RUN] = json.dumps(record).encode()
-    database.close()
+    with offline._engine(path).open_writer(path) as write:
+        write({bytes([META]) + b"store.run": json.dumps(record).encode()})
     own_again(path)
     assert run(path)
     own_again(path)
     assert not run(path)
 
 
+@on_each_engine
 def test_copy_detection_uses_inodes_without_birth_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

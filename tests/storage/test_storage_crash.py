@@ -17,6 +17,7 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.storage import StoreLocked, open_store
+from tests.support.engines import on_each_engine
 
 BATCH_ROWS = 7
 
@@ -91,6 +92,7 @@ def check_rows(store: Any, confirmed: list[int]) -> set[int]:
 
 
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
+@on_each_engine
 def test_kill_before_commit_loses_the_batch(tmp_path: Path, durability: str) -> None:
     process = start(tmp_path / "n1", durability, "stop-before")
     confirmed = [int(line) for line in read_until(process, "open")[:-1]]
@@ -102,6 +104,7 @@ def test_kill_before_commit_loses_the_batch(tmp_path: Path, durability: str) -> 
 
 
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
+@on_each_engine
 def test_kill_after_commit_keeps_the_batch(tmp_path: Path, durability: str) -> None:
     process = start(tmp_path / "n1", durability, "stop-after")
     confirmed = [int(line) for line in read_until(process, "5")]
@@ -111,6 +114,7 @@ def test_kill_after_commit_keeps_the_batch(tmp_path: Path, durability: str) -> N
     store.close()
 
 
+@on_each_engine
 def test_repeated_kills_at_random_moments_lose_no_commit(tmp_path: Path) -> None:
     rng, confirmed = random.Random(3), []
     for _ in range(4):
@@ -130,19 +134,20 @@ def read_until_any(process: subprocess.Popen[str]) -> str:
 
 
 def test_log_write_error_fails_the_store_without_losing_commits(
-    tmp_path: Path,
+    tmp_path: Path, engine: str
 ) -> None:
     process = start(tmp_path / "n1", "fsync", "limited")
     lines = process.communicate()[0].splitlines()
     assert process.returncode == 3
-    assert "File too large" in lines[-1]
+    assert {"rocksdb": "File too large", "sqlite": "SQLITE_IOERR_WRITE"}[engine] in lines[-1]
     confirmed = [int(line) for line in lines[:-1]]
-    assert len(confirmed) > 10
+    assert len(confirmed) > {"rocksdb": 10, "sqlite": 3}[engine]
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     check_rows(store, confirmed)
     store.close()
 
 
+@on_each_engine
 def test_second_process_is_refused_with_the_pid_of_the_lock_holder(tmp_path: Path) -> None:
     process = start(tmp_path / "n1", "fsync", "hold")
     read_until(process, "held")
@@ -152,7 +157,7 @@ def test_second_process_is_refused_with_the_pid_of_the_lock_holder(tmp_path: Pat
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
 
 
-# --- The log after a power cut -------------------------------------------------------------------
+# --- RocksDB's log after a power cut----------------------------------------------------------
 
 
 def killed_log(path: Path) -> Path:
@@ -164,6 +169,7 @@ def killed_log(path: Path) -> Path:
     return log
 
 
+@pytest.mark.rocksdb
 def test_a_torn_last_batch_is_dropped_whole(tmp_path: Path) -> None:
     log = killed_log(tmp_path / "n1")
     with open(log, "r+b") as handle:
@@ -174,6 +180,7 @@ def test_a_torn_last_batch_is_dropped_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6, 0.98])
+@pytest.mark.rocksdb
 def test_flipped_bit_in_the_log_is_corrected(tmp_path: Path, share: float) -> None:
     log = killed_log(tmp_path / "n1")
     content = bytearray(log.read_bytes())
@@ -186,6 +193,7 @@ def test_flipped_bit_in_the_log_is_corrected(tmp_path: Path, share: float) -> No
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
+@pytest.mark.rocksdb
 def test_corrupt_log_is_replayed_without_its_corrupt_batches(tmp_path: Path, share: float) -> None:
     path = tmp_path / "n1"
     log = killed_log(path)
@@ -201,6 +209,7 @@ def test_corrupt_log_is_replayed_without_its_corrupt_batches(tmp_path: Path, sha
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
+@pytest.mark.rocksdb
 def test_log_is_replayed_up_to_a_hole_after_a_reboot(tmp_path: Path, share: float) -> None:
     """After a power failure any unsynced page may be missing, even on a healthy disk."""
     path = tmp_path / "n1"

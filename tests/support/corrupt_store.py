@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.core.base.spaces import OBJECTS, RING
-from dynamo.storage import open_store, rocks
-from dynamo.storage.rocks import RocksStore
+from dynamo.storage import disk_store, open_store
 
 KEYS = 3_000
 Loss = tuple[int, bytes, bytes | None]
@@ -23,7 +22,7 @@ class Rows:
         self.path = path
         self.truth: dict[bytes, bytes] = {}
         self.deleted: set[bytes] = set()
-        store = RocksStore(path, "fsync", "ring", "n1")
+        store = open_store(path, "fsync", "ring", "n1", engine="rocksdb")
         for item in range(200):
             store.put(RING, b"%03d" % item, rng.randbytes(40))
         for part in range(2):
@@ -44,7 +43,7 @@ class Rows:
     def copy(self, path: Path) -> Path:
         shutil.rmtree(path, ignore_errors=True)
         shutil.copytree(self.path, path)
-        rocks._stopped.clear()  # reset the state that a new process would not have
+        disk_store._stopped.clear()  # reset the state that a new process would not have
         return path
 
 

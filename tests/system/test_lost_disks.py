@@ -30,7 +30,7 @@ import dynamo
 from dynamo.admin.transport import AdminTransport
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
-from dynamo.storage import rocks, runs
+from dynamo.storage import disk_store, runs
 from dynamo.storage.directory import open_database
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
@@ -164,8 +164,8 @@ def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
 def fake_original_identity(data: Path) -> None:
     """Make a copy look like the original directory, as a rolled-back volume does."""
     store = open_database(data, False)[0]
-    run = json.loads(store[rocks._RUN])
-    store[rocks._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
+    run = json.loads(store[disk_store._RUN])
+    store[disk_store._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
     store.close()
 
 

@@ -35,6 +35,7 @@ from dynamo.client.formatting import (
 )
 from dynamo.core.base import reports
 from dynamo.core.base.messages import SERVING
+from dynamo.storage.engines import SQLITE, TITLES
 
 LEVEL_STYLES = {
     HEALTHY: "bold green",
@@ -88,6 +89,7 @@ def status(shell: Shell) -> None:
     if len(survey.versions()) > 1:
         shell.print(show.text(("Versions differ", "bold"), f": {describe_versions(survey)}."))
         shell.print()
+    _print_engines(shell, survey)
     for finding in settings(inputs):
         if finding.level == HEALTHY:
             shell.print(show.text(f"{finding.what}: {finding.effect}."))
@@ -123,6 +125,18 @@ def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
         )
     )
     shell.print()
+
+
+def _print_engines(shell: Shell, survey: Survey) -> None:
+    """Name the storage engine of each node, if any node uses SQLite."""
+    nodes = {
+        title: [name for name in survey.ring.nodes if survey.engine(name) == engine]
+        for engine, title in TITLES.items()
+    }
+    if nodes[TITLES[SQLITE]]:
+        parts = [f"{title} on {join_words(names)}" for title, names in nodes.items() if names]
+        shell.print(show.text(("Storage engine", "bold"), f": {'; '.join(parts)}."))
+        shell.print()
 
 
 def _site_table(survey: Survey, membership: Membership) -> Any:

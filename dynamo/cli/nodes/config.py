@@ -301,6 +301,12 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     "(interval), or never (memory).",
 )
 @click.option(
+    "--engine",
+    type=click.Choice(["rocksdb", "sqlite"]),
+    help="Storage engine. Default: RocksDB if it is installed when a node first starts, or else "
+    "SQLite.",
+)
+@click.option(
     "--zone",
     default="",
     help="Zone of the new nodes; requires --join. Replicas are spread across zones where possible.",

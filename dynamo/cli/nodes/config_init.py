@@ -51,7 +51,7 @@ peer = "{peer}"
 # metrics = "127.0.0.1:9101"  # /healthz and /metrics over HTTP; each node needs its own port
 # When writes reach the disk. fsync: before the response; interval: within a second; memory: never.
 durability = "{durability}"
-{key}{zone}
+{engine}{key}{zone}
 [cluster]
 name = "{cluster}"
 """
@@ -94,6 +94,7 @@ def write(
     client_port: int | None,
     peer_port: int | None,
     site: str | None = None,
+    engine: str | None = None,
 ) -> None:
     """Write and validate the configuration of a new ring, then print the next steps."""
     nodes = len(hosts)
@@ -118,6 +119,7 @@ def write(
             file=file.name,
             cluster=name,
             durability=durability,
+            engine=f'engine = "{engine}"\n' if engine else "",
             zone="",
             key=key_line(member["name"]) if keys else "",
             secret="shared by all nodes" if keys else _SECRET_TO_BE,
@@ -178,6 +180,7 @@ def write_joiners(
     peer_port: int | None,
     zone: str,
     site: str | None = None,
+    engine: str | None = None,
 ) -> None:
     """Write configuration files for nodes that join the ring configured in `join`."""
     from dynamo.server.config import load
@@ -203,6 +206,7 @@ def write_joiners(
             file=file.name,
             cluster=known.cluster.name,
             durability=durability,
+            engine=f'engine = "{engine}"\n' if engine else "",
             zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n",
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),

@@ -43,6 +43,11 @@ _KINDS = {
     help="Build a data directory that a node can start from, instead of printing keys.",
 )
 @click.option(
+    "--engine",
+    type=click.Choice(["rocksdb", "sqlite"]),
+    help="Storage engine of the directory that --into builds. Default: that of DIRECTORY.",
+)
+@click.option(
     "--older",
     is_flag=True,
     help="Use the previous version of an unreadable row. This may bring back deleted values.",
@@ -52,7 +57,9 @@ _KINDS = {
     is_flag=True,
     help="Include keys set aside for review. This may bring back deleted values.",
 )
-def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside: bool) -> int:
+def salvage(
+    shell: Shell, directory: Path, into: Path | None, engine: str | None, older: bool, aside: bool
+) -> int:
     """Recover all readable keys from a data directory that is not in use.
 
     The directory may be corrupt, and is not modified. DIRECTORY can be a data directory, a node
@@ -62,6 +69,8 @@ def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside
 
     If some data is unreadable, reports its extent on stderr and exits with 5.
     """
+    if engine and into is None:
+        raise click.UsageError("--engine requires --into")
     with shell.progress_callback() as progress:
         if into is None:
             totals, missing = salvage_keys(
@@ -69,7 +78,7 @@ def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside
             )
             sys.stdout.buffer.flush()
         else:
-            totals, missing = salvage_store(directory, into, older, progress)
+            totals, missing = salvage_store(directory, into, older, progress, engine)
     if shell.json:
         summary = json.dumps(_as_json(totals, missing, into))
         print(summary, file=sys.stdout if into else sys.stderr, flush=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -21,7 +20,9 @@ class StoredRing(NamedTuple):
 
 def read_stored(settings: Settings) -> StoredRing:
     """Return the ring as stored, or as configured if the node has no data on this machine."""
-    if settings.durability != "memory" and os.path.exists(settings.data_dir / "CURRENT"):
+    from dynamo.storage.engines import engine_of
+
+    if settings.durability != "memory" and engine_of(settings.data_dir):
         from dynamo.core.base.spaces import RING
         from dynamo.core.cluster import fixed_settings
         from dynamo.storage import StoreError

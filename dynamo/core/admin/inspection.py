@@ -170,6 +170,7 @@ class Inspection:
             "up_ms": self._turn.now_ms - self._began_ms,
             "wall_ms": self._detector.wall_ms,
             "durability": self._store.durability,
+            "engine": self._store.engine,
             "ring": {
                 "version": self._table.version,
                 "partitions": self._table.partitions,

@@ -141,6 +141,7 @@ class Status(Identity):
     up_ms: int
     wall_ms: int
     durability: str
+    engine: NotRequired[str]  # "rocksdb", "sqlite" or "memory"
     ring: RingSummary
     settings: NotRequired[dict[str, int]]  # as configured; `n` is that of the ring's creation
     site: NotRequired[str]

@@ -15,6 +15,7 @@ class Store(Protocol):
     """An ordered byte map, divided into spaces, with one open write batch."""
 
     durability: str
+    engine: str
     # Two flags that are determined on opening and fixed for the run. After a crash before the first
     # commit with rows, both are reported again, because that commit persists the node's response to
     # them. Otherwise, a crash during creation would leave an empty store that is not fresh and

@@ -14,7 +14,6 @@ The required checksum is taken from RocksDB's error message for a wrong one.
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import shutil
@@ -26,14 +25,14 @@ from typing import BinaryIO, NamedTuple
 from rocksdict import Rdict
 
 from dynamo.storage.database import open_read_only
+from dynamo.storage.losses import Gap
 from dynamo.storage.repair.bit_flips import flipped_bit, masked, repair_log
+from dynamo.storage.repair.copying import copy_readable
 from dynamo.storage.repair.index import varint
 from dynamo.storage.repair.manifest import quarantine
 
 BLOCKS_MAX = 64  # blocks dropped from one table at once; beyond that, the disk is failing
 DRAFT = "mended.part"
-_PAGE = 4_096
-_PAGES_LOST_MAX = 256  # likewise, unreadable pages per table
 _PROBE_BYTES = 64  # key bytes used when searching for the edges of a gap
 
 _TABLE = re.compile(r"(?:checksum mismatch|truncated block read|While pread).*?(\d+\.sst)")
@@ -65,17 +64,6 @@ class ChecksumMismatch(NamedTuple):
         if self.type == _CRC32C:
             stored, computed = masked(stored), masked(computed)  # the message has them unmasked
         return (computed - stored) & 0xFFFF_FFFF
-
-
-class Gap(NamedTuple):
-    """A range of storage keys, start <= key < end, in which rows were lost.
-
-    `stale` lists keys whose latest version was lost, exposing an older one.
-    """
-
-    start: bytes
-    end: bytes
-    stale: list[bytes]
 
 
 def corrupt_table(error: str) -> str:
@@ -151,27 +139,6 @@ def install_repaired(path: Path, table: str) -> None:
         shutil.copyfile(path / table, old)
     (path / DRAFT).replace(path / table)
     quarantine(path, old)
-
-
-def copy_readable(source: Path, target: Path) -> None:
-    """Copy a file, filling unreadable parts with zeros."""
-    try:
-        shutil.copyfile(source, target)
-        return
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-    size, lost = source.stat().st_size, 0
-    with source.open("rb") as old, target.open("wb") as new:
-        for at in range(0, size, _PAGE):
-            try:
-                page = os.pread(old.fileno(), _PAGE, at)
-            except OSError:
-                lost += 1
-                if lost > _PAGES_LOST_MAX:
-                    raise
-                page = bytes(min(_PAGE, size - at))
-            new.write(page)
 
 
 # --- finding the affected rows --------------------------------------------------------------------

@@ -20,13 +20,13 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
+from dynamo.storage.contract import QUARANTINE_DIR
 from dynamo.storage.database import database_options
 from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.index import reindex
 from dynamo.storage.synced import write_synced
 
-QUARANTINE_DIR = "damaged"  # directory in which corrupt files are kept for inspection
-QUARANTINED_MAX = 16  # files in that directory
+QUARANTINED_MAX = 16  # files in QUARANTINE_DIR
 LOSS_MARKER = "given-up"  # file that lists discarded data, until the store has recorded the loss
 _HELD = "opening.part"
 REPAIR_MARKER = "repair"  # file that says why the next start must repair the store

@@ -1,0 +1,491 @@
+"""The part of a durable store that does not depend on its engine.
+
+    key on disk = one byte for the space | key
+
+The open batch is a dict per space plus the deleted ranges (`_deleted_ranges`). It becomes one write
+at commit, so a key written five times in a step is logged once.
+
+The store keeps two JSON rows in META, prefixed "store.": the directory's owner, and the outcome of
+the last run (`runs`). The latter includes the directory's inode and creation time, so a restored
+copy is detected and reported as unclean. A snapshot of the whole disk preserves both, and is
+detected by the other nodes instead (see `rollback`).
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+import os
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import compress
+from pathlib import Path
+from typing import NoReturn
+
+from dynamo.core.base import groups, spaces
+from dynamo.storage.contract import (
+    PAGE_BYTES,
+    Page,
+    Row,
+    StoreError,
+    StoreFailed,
+    StoreMismatch,
+    check_range,
+    pages,
+)
+from dynamo.storage.losses import Gap, Losses, ranges
+from dynamo.storage.runs import StoreRun
+
+Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
+KeyRange = tuple[bytes, bytes]  # on-disk keys, start <= key < end
+
+# The directory format. Raise it when older releases must not open what newer ones wrote.
+FORMAT = 3  # for a store whose ring uses sites or has changed its replication factor
+GROUPS_FORMAT = 2
+PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
+
+# A store that cannot write stops its node, so puts must be rejected before the disk is full. A
+# RocksDB compaction writes more than 64 MiB before it deletes its input.
+RESERVE_BYTES = 1 << 30
+RESERVE_SHARE = 0.05
+
+_PREFIX = tuple(bytes([space]) for space in spaces.ALL)
+_PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
+_IDENTITY = _PREFIX[spaces.META] + b"store.identity"
+_RUN = _PREFIX[spaces.META] + b"store.run"
+
+# The spaces with store and ring metadata. A running node would not notice a loss in them.
+_METADATA_SPACES = (spaces.META, spaces.RING)
+
+# Directories in which a commit or read failed. A second store there, in the same process, would
+# trust pages that are in the kernel's cache but not on disk (S3).
+_stopped: dict[str, str] = {}
+
+
+class DiskStore(ABC):
+    """A store in a data directory. A subclass provides the database."""
+
+    engine: str
+
+    def __init__(
+        self,
+        path: Path,
+        durability: str,
+        cluster: str,
+        node: str,
+        interval_ms: int = 1000,
+        monotonic: Callable[[], float] | None = None,
+        reserve_bytes: int | None = None,
+    ) -> None:
+        if (stopped := _stopped.get(os.path.realpath(path))) is not None:
+            raise StoreFailed(stopped)
+        self.durability = durability
+        self._path = path
+        self._owner = cluster, node
+        self._clock = monotonic if durability == "interval" else None
+        self._interval_s = interval_ms / 1000
+        self._synced_s = float("-inf")
+        self._has_unsynced = False  # committed rows that no sync has covered yet
+        self._reserve_bytes = reserve_bytes
+        self._free: bool | None = None
+        self._directory_error = ""
+        self._failure = ""
+        self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
+        self._deleted_ranges: list[tuple[int, bytes, bytes | None]] = []
+        self._losses_reported = False  # if so, the next synced commit settles them
+        self._running = False  # opening has finished, so the flags (see `Store`) are final
+        self._listener: Callable[[int, bytes, bytes | None], None] | None = None
+        self._log_truncated = False  # recovery may have dropped acknowledged writes
+        self._repaired = False  # recovery may have restored deleted rows
+        self._open_database()
+        self._open = True
+        try:
+            self._losses = Losses(path)
+            for gap in self._losses.gaps:
+                self._drop_stale(gap)
+            self._begin_run(cluster, node)
+            self._running = True
+        except Exception as error:
+            self._release()
+            if isinstance(error, StoreError):
+                raise
+            raise self._opening_error(error) from error
+
+    # --- The engine ------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _open_database(self) -> None:
+        """Lock the directory, and open or create the database. Raises StoreError."""
+
+    @abstractmethod
+    def _opening_error(self, error: Exception) -> StoreError:
+        """Explain an error of the engine or the system that occurred while opening."""
+
+    @abstractmethod
+    def _is_empty(self) -> bool:
+        """Whether the database has no rows."""
+
+    @abstractmethod
+    def get(self, space: int, key: bytes) -> bytes | None:
+        """Return a value from the open batch or the database."""
+
+    @abstractmethod
+    def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
+        """Return up to `rows_max` rows from `start`, including the open batch (see `_merge`)."""
+
+    @abstractmethod
+    def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
+        """Return up to `rows_max` rows before `end`, last first."""
+
+    @abstractmethod
+    def _apply(self, deleted: Sequence[KeyRange], changes: Changes, sync: bool) -> None:
+        """Delete the ranges and then make the changes, atomically."""
+
+    @abstractmethod
+    def _sync_log(self) -> None:
+        """Make all applied changes survive a power failure."""
+
+    @abstractmethod
+    def _persist(self, what: str, write: Callable[[], None]) -> None:
+        """Call `write`, and retry if the engine can recover. Otherwise stop the store (S3)."""
+
+    @abstractmethod
+    def _has_room(self, free: int, reserve: int) -> bool:
+        """Whether `free` bytes cover the reserve and the writes that the engine has deferred."""
+
+    @abstractmethod
+    def _detach(self) -> None:
+        """Close the database and unlock the directory. Safe to repeat."""
+
+    # --- Opening ---------------------------------------------------------------------------------
+
+    def _begin_run(self, cluster: str, node: str) -> None:
+        """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
+        created = self._claim(cluster, node)
+        last = json.loads(self.get(spaces.META, _RUN[1:]) or b"{}")
+        for space in _METADATA_SPACES:  # find corruption here, while the flags can still report it
+            for _ in self.scan(space):
+                pass
+        run = self._run = StoreRun(self._path, self.durability, last, created)
+        run.unclean = run.unclean or self._log_truncated or self._has_lost_metadata()
+        run.undeleted = run.undeleted or self._repaired
+        self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
+        self.undeleted = run.undeleted
+        # Flags that no commit has acted on yet.
+        self._flags_pending = (
+            self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
+        )
+        rows: dict[bytes, bytes | None] = {_RUN: run.row(clean=False, pending=self._flags_pending)}
+        if self.get(spaces.META, _IDENTITY[1:]) is None:
+            rows[_IDENTITY] = self._identity_row()
+        self._persist("a write", lambda: self._apply((), rows, sync=True))
+        run.begin()
+
+    def _identity_row(self) -> bytes:
+        grouped = self.get(spaces.META, groups.IN_USE) is not None
+        return identity_row(
+            *self._owner, grouped, self.get(spaces.RING, spaces.SITES_IN_USE) is not None
+        )
+
+    def _claim(self, cluster: str, node: str) -> bool:
+        """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
+        row = self.get(spaces.META, _IDENTITY[1:])
+        if row is not None:
+            _check_identity(self._path, row, cluster, node)
+            return False
+        if self._repaired or self._has_lost_metadata():
+            return False  # the identity row was lost
+        # There is no identity row. An interrupted creation leaves no rows at all, because the first
+        # batch holds the identity. Any rows here therefore belong to another program.
+        if not self._is_empty():
+            raise StoreMismatch(
+                f"{self._path} holds a database of another program. "
+                "Give the node an empty directory."
+            )
+        return True
+
+    # --- Rows ------------------------------------------------------------------------------------
+
+    def put(self, space: int, key: bytes, value: bytes) -> None:
+        if not self._open:
+            self._raise_closed()
+        assert type(key) is bytes, "keys are bytes"
+        assert type(value) is bytes, "values are bytes"
+        self._dirty[space][key] = value
+
+    def delete(self, space: int, key: bytes) -> None:
+        if not self._open:
+            self._raise_closed()
+        self._dirty[space][key] = None
+
+    def delete_range(self, space: int, start: bytes, end: bytes | None) -> None:
+        if not self._open:
+            self._raise_closed()
+        if not check_range(start, end):
+            return
+        dirty = self._dirty[space]
+        for key in [key for key in dirty if start <= key and (end is None or key < end)]:
+            del dirty[key]
+        self._deleted_ranges.append((space, start, end))
+
+    def _is_range_deleted(self, space: int, key: bytes) -> bool:
+        """Whether the open batch drops a range that holds `key`; writes since are in `_dirty`."""
+        return any(
+            space == deleted_space and start <= key and (end is None or key < end)
+            for deleted_space, start, end in self._deleted_ranges
+        )
+
+    def scan(
+        self,
+        space: int,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int | None = None,
+    ) -> Iterator[Row]:
+        if not self._open:
+            self._raise_closed()
+        return pages(partial(self._page, space, end), start, limit)
+
+    def scan_reverse(
+        self, space: int, start: bytes, end: bytes, limit: int | None = None
+    ) -> Iterator[Row]:
+        if not self._open:
+            self._raise_closed()
+        return pages(partial(self._page_reverse, space, start), end, limit)
+
+    def _merge(
+        self,
+        space: int,
+        start: bytes,
+        end: bytes | None,
+        committed: Iterator[Row],
+        rows_max: int,
+        reverse: bool = False,
+    ) -> Page:
+        """Return a page of the `committed` rows of a range, overlaid with the open batch."""
+        overlay = self._dirty_between(space, start, end)
+        precedes = operator.ge if reverse else operator.le
+        if reverse:
+            overlay.reverse()
+        page: list[Row] = []
+        size = 0
+        row = next(committed, None)
+        while len(page) < rows_max and size < PAGE_BYTES:
+            if overlay and (row is None or precedes(overlay[-1][0], row[0])):
+                key, value = overlay.pop()
+                if row is not None and key == row[0]:
+                    row = next(committed, None)
+                if value is None:
+                    continue
+            elif row is None:
+                return page, None
+            else:
+                key, value = row
+                row = next(committed, None)
+                if self._deleted_ranges and self._is_range_deleted(space, key):
+                    continue
+            page.append((key, value))
+            size += len(key) + len(value)
+        return page, page[-1][0] + (b"" if reverse else b"\0")
+
+    def _dirty_between(
+        self, space: int, start: bytes, end: bytes | None
+    ) -> list[tuple[bytes, bytes | None]]:
+        """The open batch's writes in the range, last key first, so that `pop` gives the next."""
+        dirty = self._dirty[space]
+        keys = [key for key in dirty if start <= key and (end is None or key < end)]
+        keys.sort(reverse=True)
+        return [(key, dirty[key]) for key in keys]
+
+    # --- Batches ---------------------------------------------------------------------------------
+
+    def write(self) -> bool:
+        if not self._open:
+            self._raise_closed()
+        if self.durability != "fsync" or not self._is_dirty():
+            return False
+        self._persist("a write", lambda: self._write(sync=False))
+        return True
+
+    def commit(self, sync: bool = False) -> None:
+        if not self._open:
+            self._raise_closed()
+        if not (self._losses_reported or self._has_unsynced or self._is_dirty()):
+            return  # a step of reads or acknowledgements
+        reported, self._losses_reported = self._losses_reported, False
+        self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
+        if reported and not self._losses_reported and not self._has_unsynced:
+            self._losses.clear()
+        elif reported:
+            self._losses_reported = True  # the core's response to some losses is not durable yet
+
+    def _write(self, sync: bool) -> None:
+        if self._is_dirty():
+            self._apply(*self._batch(), sync)
+            self._flags_pending = False
+            for dirty in filter(None, self._dirty):
+                dirty.clear()
+            self._deleted_ranges.clear()
+            self._free = None
+        elif sync and self._has_unsynced:
+            self._sync_log()
+        elif not self._has_unsynced:
+            return
+        self._has_unsynced = not sync
+        if sync and self._clock is not None:
+            self._synced_s = self._clock()
+
+    def _is_dirty(self) -> bool:
+        return bool(self._deleted_ranges) or any(self._dirty)
+
+    def _is_sync_due(self) -> bool:
+        return self._clock is None or self._clock() - self._synced_s >= self._interval_s
+
+    def _batch(self) -> tuple[list[KeyRange], dict[bytes, bytes | None]]:
+        """The open batch. Ranges go first: `_dirty` has only writes that are later or outside."""
+        deleted = [
+            (_PREFIX[space] + start, _bound(space, end))
+            for space, start, end in self._deleted_ranges
+        ]
+        changes = {
+            _PREFIX[space] + key: value
+            for space in compress(spaces.ALL, self._dirty)
+            for key, value in self._dirty[space].items()
+        }
+        if (
+            groups.IN_USE in self._dirty[spaces.META]
+            or spaces.SITES_IN_USE in self._dirty[spaces.RING]
+        ):
+            changes[_IDENTITY] = self._identity_row()
+        if self._flags_pending:
+            # In the same batch as the node's response to the flags, so that neither exists alone.
+            changes[_RUN] = self._run.row(clean=False, pending=False)
+        return deleted, changes
+
+    # --- Disk space ------------------------------------------------------------------------------
+
+    def has_free_space(self) -> bool:
+        # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
+        if not self._free:
+            self._free = self._has_space()
+        return self._free
+
+    def directory_error(self) -> str:
+        return self._directory_error
+
+    def _has_space(self) -> bool:
+        try:
+            disk = shutil.disk_usage(self._path)
+        except OSError as error:
+            state = "missing" if isinstance(error, FileNotFoundError) else "not accessible"
+            self._directory_error = f"its data directory is {state} ({error.strerror or error})"
+            return False
+        self._directory_error = ""
+        reserve = self._reserve_bytes
+        if reserve is None:
+            reserve = default_reserve(disk.total)
+        return self._has_room(disk.free, reserve)
+
+    # --- Lost rows -------------------------------------------------------------------------------
+
+    def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
+        self._listener = listener
+        for gap in self._losses.gaps:
+            self._report_loss(gap)
+
+    def _drop_stale(self, gap: Gap) -> None:
+        for key in gap.stale:
+            self._dirty[key[0]].setdefault(key[1:], None)
+
+    def _has_lost_metadata(self) -> bool:
+        return any(map(_is_metadata, self._losses.gaps))
+
+    def _report_loss(self, gap: Gap) -> None:
+        assert self._listener is not None
+        for space, start, end in ranges(gap):
+            if space not in _METADATA_SPACES:
+                self._listener(space, start, end)
+        self._losses_reported = True
+
+    # --- Closing ---------------------------------------------------------------------------------
+
+    def close(self, clean: bool = True) -> None:
+        try:
+            if clean and self._open:
+                self._end_run()
+        finally:
+            self._release()
+
+    def _end_run(self) -> None:
+        """Write the open batch and the clean shutdown record in one synced write."""
+
+        def write() -> None:
+            pending = self._flags_pending and not self._is_dirty()
+            deleted, changes = self._batch()
+            changes[_RUN] = self._run.row(clean=True, pending=pending)
+            self._apply(deleted, changes, sync=True)
+
+        self._persist("the last commit", write)
+
+    def _release(self) -> None:
+        self._open = False
+        self._detach()
+
+    def _fail(self, what: str, why: str) -> StoreFailed:
+        self._open = False
+        self._failure = (
+            f"{what} failed in {self._path}: {why}. The store is stopped, because the state on "
+            "disk is unknown until a new process reads it. Fix the cause and restart the node."
+        )
+        _stopped[os.path.realpath(self._path)] = self._failure
+        if self._running:
+            self._run.fail()
+        return StoreFailed(self._failure)
+
+    def _raise_closed(self) -> NoReturn:
+        if self._failure:
+            raise StoreFailed(self._failure)
+        raise StoreError(f"the store in {self._path} is closed")
+
+
+def default_reserve(disk_bytes: int) -> int:
+    """The free space that a store keeps on a disk of this size."""
+    return min(RESERVE_BYTES, int(disk_bytes * RESERVE_SHARE))
+
+
+def _bound(space: int, end: bytes | None) -> bytes:
+    """Return the exclusive on-disk upper bound of a range of `space` that ends at `end`."""
+    return _PREFIX_END[space] if end is None else _PREFIX[space] + end
+
+
+def _is_metadata(gap: Gap) -> bool:
+    return any(space in _METADATA_SPACES for space, _, _ in ranges(gap))
+
+
+def identity_row(cluster: str, node: str, grouped: bool, has_sites: bool = False) -> bytes:
+    """Encode a directory's owner and the lowest format that describes its contents."""
+    version = FORMAT if has_sites else GROUPS_FORMAT if grouped else PLAIN_FORMAT
+    return json.dumps({"format": version, "cluster": cluster, "node": node}).encode()
+
+
+def _check_identity(path: Path, row: bytes, cluster: str, node: str) -> None:
+    identity = json.loads(row)
+    if identity["format"] > FORMAT:
+        raise StoreMismatch(
+            f"{path} was written in format {identity['format']}, but this version reads only up "
+            f"to {FORMAT}: run a newer version, or empty the directory to restore it from the "
+            "other replicas."
+        )
+    if identity["cluster"] != cluster:
+        raise StoreMismatch(
+            f"{path} belongs to cluster {identity['cluster']!r}, not to {cluster!r}. The cluster "
+            "name, secret file and number of partitions must be those that the ring was created "
+            "with: restore them, or give this node another directory."
+        )
+    if identity["node"] != node:
+        raise StoreMismatch(
+            f"{path} belongs to node {identity['node']!r}, not to {node!r}: give each node a "
+            "directory of its own, or empty this one to start without data."
+        )

@@ -1,0 +1,91 @@
+"""Creates and locks a data directory.
+
+The lock is a POSIX record lock on the file LOCK. RocksDB takes the same one, so a directory has one
+user whatever the engine or release.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from dynamo.storage.contract import StoreError, StoreLocked, StoreUnusable
+from dynamo.storage.synced import sync
+
+LOCK_FILE = "LOCK"
+
+# The directories that this process has locked. A record lock excludes only other processes, and
+# closing any descriptor of the file releases it.
+_held: set[tuple[int, int]] = set()
+
+
+@contextmanager
+def locked(path: Path, exclusive: bool = False) -> Iterator[None]:
+    """Hold a directory's lock. Raises StoreLocked if it is in use, and OSError.
+
+    A shared lock is for reading, and does not modify the directory.
+    """
+    status = path.stat()
+    identity = status.st_dev, status.st_ino
+    if identity in _held:
+        raise locked_error(path)
+    with ExitStack() as stack:
+        try:
+            file = stack.enter_context((path / LOCK_FILE).open("ab" if exclusive else "rb"))
+            fcntl.lockf(file, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EAGAIN) and not error.filename:
+                raise locked_error(path) from None
+            if exclusive:  # a copy has no lock file, and another user's cannot be opened
+                raise
+        if exclusive:
+            _held.add(identity)
+            stack.callback(_held.discard, identity)
+        yield
+
+
+def locked_error(path: Path) -> StoreLocked:
+    """The error for a directory that is in use."""
+    return StoreLocked(
+        f"{path} is in use by another node{_owner(path)}. Two nodes cannot share a data "
+        "directory: stop that node, or choose another directory."
+    )
+
+
+def _owner(path: Path) -> str:
+    # Use a separate file: closing the LOCK file anywhere in a process releases the lock.
+    try:
+        return f" (process {int((path / 'pid').read_text())})"
+    except (OSError, ValueError):
+        return ""
+
+
+def prepare_directory(path: Path) -> None:
+    """Create a data directory if it is missing, and check that it is usable."""
+    try:
+        _create(path)
+    except OSError as error:
+        denied = isinstance(error, PermissionError)
+        advice = ". Choose a path that this user may write" if denied else ""
+        raise StoreError(
+            f"cannot create the data directory {path}: {error.strerror}{advice}"
+        ) from error
+    if not path.is_dir():
+        raise StoreUnusable(
+            f"{path} is a file; the data directory must be a directory, or be absent"
+        )
+    if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+        raise StoreError(f"the data directory {path} cannot be read and written by this user")
+
+
+def _create(path: Path) -> None:
+    if path.exists():
+        return
+    _create(path.parent)
+    path.mkdir(mode=0o700, exist_ok=True)
+    # Otherwise a power failure could lose the directory after the first acknowledged write.
+    sync(path.parent)

@@ -1,0 +1,161 @@
+"""Offline access to a RocksDB store (see `offline`)."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from rocksdict import AccessType, Rdict
+
+from dynamo.storage.contract import Row, StoreError
+from dynamo.storage.database import (
+    TOLERATE_TORN_TAIL,
+    database_options,
+    open_read_only,
+    open_rocksdb,
+)
+from dynamo.storage.directory import open_database, opening_error
+from dynamo.storage.disk_store import Changes
+from dynamo.storage.engines import ROCKSDB
+from dynamo.storage.repair.blocks import (
+    Unrepairable,
+    corrupt_table,
+    install_repaired,
+    repair_table,
+)
+from dynamo.storage.repair.copying import copy_readable
+from dynamo.storage.repair.manifest import request_repair
+from dynamo.storage.rocks import rows_between, write_batch
+from dynamo.storage.salvage import SalvageReader
+
+_REPAIRS_MAX = 3
+_LEFT_OUT = (".part", ".bad")  # incomplete files and replaced tables
+
+
+def read_spaces(path: Path, wanted: Sequence[int]) -> dict[int, dict[bytes, bytes]]:
+    """Return all rows of some spaces, without modifying `path`. Raises StoreError or OSError."""
+    try:
+        with open_read_only(path) as database:
+            return {space: dict(rows_between(database, space, b"", None)) for space in wanted}
+    except OSError:
+        raise
+    except Exception as error:
+        raise opening_error(path, str(error)) from error
+
+
+@contextmanager
+def open_writer(path: Path) -> Iterator[Callable[[Changes], None]]:
+    """Yield a function that writes an atomic batch. All batches are synced at the end."""
+    database = open_database(path, log_may_be_torn=True).database
+    try:
+        yield lambda changes: database.write(write_batch((), changes))
+        database.flush()
+    finally:
+        database.close()
+
+
+class RocksSalvageReader(SalvageReader):
+    """Recovers a store from links to its tables, and from copies of those that need repair."""
+
+    engine = ROCKSDB
+
+    def _open_database(self) -> None:
+        self._repairs = 0
+        self._entries: dict[str, int] = {}  # repaired table -> its original entry count
+        self._open.callback(self._detach)
+        _link_copy(self.path, self.draft)
+        self._recover()
+
+    def _detach(self) -> None:
+        database = self.__dict__.pop("_database", None)
+        if database is not None:
+            database.close()
+
+    def _attach(self) -> None:
+        # Read-only, so that compactions do not replace the tables meanwhile.
+        self._database = open_rocksdb(self.draft, TOLERATE_TORN_TAIL, AccessType.read_only())
+
+    def _recover(self) -> None:
+        opened = open_database(self.draft, log_may_be_torn=False)
+        self.is_partial = self.is_partial or opened.repaired or opened.log_truncated
+        opened.database.close()
+        self._attach()
+
+    @property
+    def count(self) -> int:
+        return int(self._database.property_value("rocksdb.estimate-num-keys") or 0)
+
+    def _rows_from(self, space: int, start: bytes) -> Iterator[Row]:
+        return rows_between(self._database, space, start, None)
+
+    def _key_before(self, key: bytes) -> bytes | None:
+        rows = self._database.iter()
+        rows.seek_for_prev(key)
+        previous: bytes | None = rows.key()
+        return previous
+
+    def _key_after(self, key: bytes) -> bytes | None:
+        rows = self._database.iter()
+        rows.seek(key)
+        following: bytes | None = rows.key()
+        return following
+
+    def _repair(self, why: str, near: bytes) -> None:
+        """Drop the unreadable part of a table, in the draft."""
+        table = corrupt_table(why)
+        try:
+            if not table:
+                raise Unrepairable(why)
+            metadata = next(t for t in self._database.live_files() if t["name"].endswith(table))
+            gap = repair_table(self.draft, self._database, why, near)
+        except Unrepairable as error:
+            if self._repairs == _REPAIRS_MAX:
+                raise StoreError(str(error)) from None
+            self._repairs += 1
+            self._detach()
+            request_repair(self.draft, str(error))
+            self._recover()
+            return
+        self._detach()
+        install_repaired(self.draft, table)
+        self._attach()
+        if gap is not None:
+            self._entries[table] = metadata["num_entries"] - metadata["num_deletions"]
+            self.gaps.append(gap)
+
+    # --- losses -----------------------------------------------------------------------------------
+
+    def count_lost(self) -> int:
+        """The number of unreadable rows in repaired tables, including old versions."""
+        return sum(max(0, had - self._count(table)) for table, had in self._entries.items())
+
+    def _count(self, table: str) -> int:
+        """Count the rows of one table in isolation."""
+        if not (self.draft / table).exists():
+            return 0
+        with tempfile.TemporaryDirectory(prefix="alone-", dir=self.draft.parent) as folder:
+            Path(folder, table).symlink_to((self.draft / table).resolve())
+            Rdict.repair(folder, database_options())
+            database = open_rocksdb(Path(folder), TOLERATE_TORN_TAIL, AccessType.read_only())
+            try:
+                rows, count = database.iter(), 0
+                rows.seek_to_first()
+                while rows.valid():
+                    count += 1
+                    rows.next()
+                return count
+            finally:
+                del rows
+                database.close()
+
+
+def _link_copy(path: Path, draft: Path) -> None:
+    """Fill a writable directory so that RocksDB sees it as equivalent to `path`."""
+    for file in path.iterdir():
+        if file.suffix == ".sst":
+            (draft / file.name).symlink_to(file.resolve())
+        elif file.is_file() and not file.name.startswith("LO") and file.suffix not in _LEFT_OUT:
+            # The "LO" prefix excludes the lock and RocksDB's informational logs.
+            copy_readable(file, draft / file.name)

@@ -1,0 +1,1 @@
+"""The SQLite engine, which needs only the standard library. Start reading at `database`."""

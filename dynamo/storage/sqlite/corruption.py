@@ -1,0 +1,82 @@
+"""Checks a SQLite data directory before it is opened, and quarantines a corrupt database."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from contextlib import closing, suppress
+from pathlib import Path
+
+from dynamo.storage.contract import QUARANTINE_DIR, StoreDamaged, StoreError
+from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
+from dynamo.storage.locking import locked
+from dynamo.storage.losses import LOSSES_FILE
+from dynamo.storage.sqlite import database
+from dynamo.storage.synced import sync
+
+CHECK_MARKER = "verify"  # file that makes the next start check the whole database
+VERIFIED_BYTES_MAX = 32 << 20  # a database of up to this size is checked in full at every start
+QUARANTINED_MAX = 3  # databases; beyond that, the disk is failing and needs an operator
+
+# The counter is last: as long as it is present, a missing database is reported as corrupt.
+_FILES = (SQLITE_FILE, database.LOG_FILE, f"{SQLITE_FILE}-shm", LOSSES_FILE, database.COUNTER_FILE)
+
+log = logging.getLogger("dynamo.storage")
+
+
+def check_directory(path: Path) -> None:
+    """Raise an error if the database in `path` is corrupt, without modifying it."""
+    synced = database.synced_commits(path)
+    file, marker = path / SQLITE_FILE, path / CHECK_MARKER
+    size = file.stat().st_size if file.exists() else 0
+    if not size:
+        if synced:
+            raise database.Corrupt(f"{SQLITE_FILE} is missing or empty")
+        return
+    if is_requested := marker.exists():
+        log.warning("checking the whole store for corruption", extra={"data": {"mib": size >> 20}})
+    with closing(database.open_read_only(path)) as connection:
+        database.verify(connection, synced, is_requested or size <= VERIFIED_BYTES_MAX)
+    marker.unlink(missing_ok=True)
+
+
+def request_check(path: Path) -> None:
+    """Make the next start check the whole database."""
+    with suppress(OSError):
+        (path / CHECK_MARKER).touch()
+
+
+def damaged_error(path: Path, error: BaseException) -> StoreDamaged:
+    """The error for a corrupt database, with the remedies."""
+    return StoreDamaged(
+        f"{path} is corrupt: {error}. Keep it, and run `dynamo salvage {shlex.quote(str(path))} "
+        "--into NEW` to recover what is readable, or `dynamo restore` to use a backup."
+    )
+
+
+def quarantine(path: Path) -> Path:
+    """Move a corrupt database to a new subdirectory, and return it. Raises StoreError.
+
+    No quarantined database is ever deleted, because it may have the only replica of a write.
+    """
+    folder = path / QUARANTINE_DIR
+    candidates = (folder / f"{SQLITE}-{number + 1}" for number in range(QUARANTINED_MAX))
+    target = next((each for each in candidates if not each.exists()), None)
+    if target is None:
+        raise StoreDamaged(
+            f"{path} is corrupt, and {folder} already holds {QUARANTINED_MAX} corrupt databases. "
+            "Replace the disk, or remove them to rebuild the store from the other replicas again."
+        )
+    try:
+        with locked(path, exclusive=True):
+            target.mkdir(mode=0o700, parents=True)
+            record_engine(target, SQLITE)
+            for name in _FILES:
+                with suppress(FileNotFoundError):
+                    (path / name).rename(target / name)
+            (path / CHECK_MARKER).unlink(missing_ok=True)
+            for directory in (target, folder, path):
+                sync(directory)
+    except OSError as error:
+        raise StoreError(f"cannot move the corrupt database to {target}: {error}") from error
+    return target

@@ -1,0 +1,241 @@
+"""The store in a SQLite database, with one transaction per batch.
+
+SQLite appends a transaction to its write-ahead log without waiting for the disk. The store syncs
+that file itself, which lets `write` and `commit` be separate steps. SQLite syncs both files when it
+copies the log into the database.
+
+A transaction is always open, because starting one for each read would cost two system calls.
+
+Corruption is not repaired. It stops the store with StoreCorrupt, and opening the store again raises
+StoreDamaged. The server can then `quarantine` the files and start with an empty store.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+from dynamo.fsync import sync_data
+from dynamo.storage import failures
+from dynamo.storage.contract import (
+    Page,
+    StoreCorrupt,
+    StoreError,
+    StoreFailed,
+    check_range,
+)
+from dynamo.storage.disk_store import _PREFIX, Changes, DiskStore, KeyRange, _bound
+from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
+from dynamo.storage.locking import locked, prepare_directory
+from dynamo.storage.sqlite import corruption, database
+from dynamo.storage.sqlite.compaction import Vacuum
+from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
+from dynamo.storage.sqlite.snapshot import Snapshot
+from dynamo.storage.synced import sync
+
+# The size at which the log is copied into the database. The share keeps the log, and the growth of
+# the database that it causes, within the reserve of a small disk.
+LOG_BYTES = 16 << 20
+LOG_SHARE = 0.01
+
+_ERRORS = (*database.ERRORS, OSError)
+
+
+class SqliteStore(DiskStore):
+    """A store in a SQLite database."""
+
+    engine = SQLITE
+
+    # --- Opening ---------------------------------------------------------------------------------
+
+    def _open_database(self) -> None:
+        prepare_directory(self._path)
+        self._compaction: Vacuum | None = None
+        try:
+            with ExitStack() as resources:
+                resources.enter_context(locked(self._path, exclusive=True))
+                corruption.check_directory(self._path)
+                record_engine(self._path, SQLITE)
+                self._db = resources.enter_context(closing(database.open_read_write(self._path)))
+                self._start_log()
+                self._log_file = self._open_file(resources, LOG_FILE)
+                self._counter_file = self._open_file(resources, COUNTER_FILE)
+                self._commits = database.stored_commits(self._db)
+                self._resources = resources.pop_all()
+        except _ERRORS as error:
+            raise self._opening_error(error) from error
+
+    def _start_log(self) -> None:
+        # After a failed sync, parts of the log may exist only in the kernel's cache (S3). Copying
+        # the log into the database writes them again.
+        log_bytes = min(LOG_BYTES, int(shutil.disk_usage(self._path).total * LOG_SHARE))
+        self._db.executescript(
+            f"""
+            PRAGMA wal_checkpoint(TRUNCATE);
+            PRAGMA wal_autocheckpoint = {max(1, log_bytes // database.PAGE_BYTES)};
+            PRAGMA journal_size_limit = {log_bytes * 5 // 4};
+            PRAGMA busy_timeout = 0;
+            BEGIN;
+            """
+        )
+
+    def _open_file(self, resources: ExitStack, name: str) -> int:
+        descriptor = os.open(self._path / name, os.O_WRONLY | os.O_CREAT, 0o644)
+        resources.callback(os.close, descriptor)
+        return descriptor
+
+    def _opening_error(self, error: Exception) -> StoreError:
+        if database.is_corruption(error):
+            return corruption.damaged_error(self._path, error)
+        why = database.describe(error)
+        return StoreError(f"cannot open the data directory {self._path}: {why}")
+
+    def _begin_run(self, cluster: str, node: str) -> None:
+        try:
+            super()._begin_run(cluster, node)
+        except StoreCorrupt as error:
+            raise corruption.damaged_error(self._path, error.__cause__ or error) from error
+        sync_data(self._counter_file)
+        sync(self._path)
+
+    def _is_empty(self) -> bool:
+        return self._db.execute("SELECT 1 FROM rows LIMIT 1").fetchone() is None
+
+    # --- Rows ------------------------------------------------------------------------------------
+
+    def get(self, space: int, key: bytes) -> bytes | None:
+        if not self._open:
+            self._raise_closed()
+        dirty = self._dirty[space]
+        if key in dirty:
+            return dirty[key]
+        if self._deleted_ranges and self._is_range_deleted(space, key):
+            return None
+        try:
+            return database.read_value(self._db, _PREFIX[space] + key)
+        except _ERRORS as error:
+            raise self._stop("a read", error) from error
+
+    def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
+        return self._page(space, end, start, rows_max, reverse=True)
+
+    def _page(
+        self, space: int, end: bytes | None, start: bytes, rows_max: int, reverse: bool = False
+    ) -> Page:
+        if not self._open:
+            self._raise_closed()
+        if not check_range(start, end):
+            return [], None
+        rows = database.read_rows(self._db, _PREFIX[space] + start, _bound(space, end), reverse)
+        try:
+            with closing(rows):
+                return self._merge(space, start, end, rows, rows_max, reverse)
+        except _ERRORS as error:
+            raise self._stop("a read", error) from error
+
+    # --- Batches ---------------------------------------------------------------------------------
+
+    def _apply(self, deleted: Sequence[KeyRange], changes: Changes, sync: bool) -> None:
+        counter = database.encode_counter(self._commits + 1)
+        database.write_rows(self._db, deleted, {**changes, COUNTER_KEY: counter})
+        self._db.execute("COMMIT")
+        self._db.execute("BEGIN")
+        self._commits += 1
+        if sync:
+            self._sync_log()
+
+    def _sync_log(self) -> None:
+        sync_data(self._log_file)
+        os.pwrite(self._counter_file, database.encode_counter(self._commits), 0)
+
+    def _persist(self, what: str, write: Callable[[], None]) -> None:
+        try:
+            try:
+                write()
+            except sqlite3.Error as error:
+                # A failed append does not endanger acknowledged writes, unlike a failed sync.
+                if not (database.is_disk_full(error) and failures.wait_for_space(self._path, 0)):
+                    raise
+                self._restart_transaction()
+                write()
+        except _ERRORS as error:
+            raise self._stop(what, error) from error
+
+    def _restart_transaction(self) -> None:
+        self._db.rollback()
+        self._db.execute("BEGIN")
+
+    def _stop(self, what: str, error: Exception) -> StoreFailed:
+        """Stop the store after an error (S3)."""
+        if not database.is_corruption(error):
+            return self._fail(what, database.describe(error))
+        self._open = False
+        self._failure = f"{self._path} is corrupt: {error}"
+        corruption.request_check(self._path)
+        if self._running:
+            self._run.fail()  # SQLite also reports an unreadable sector as corruption
+        return StoreCorrupt(self._failure)
+
+    # --- Files -----------------------------------------------------------------------------------
+
+    def snapshot(self) -> Snapshot:
+        """Return the committed state, which another thread can save. Raises StoreError."""
+        if not self._open:
+            self._raise_closed()
+        if self._has_unsynced:
+            self._persist("a commit", self._sync_log)
+            self._has_unsynced = False
+        return Snapshot(self._path)
+
+    def checkpoint(self, path: Path) -> None:
+        """Copy the committed state. Unlike `snapshot`, this blocks until it is written."""
+        with closing(self.snapshot()) as snapshot:
+            snapshot.save(path)
+
+    def compact(self) -> Vacuum:
+        """Start to return free pages to the file system, or return the job that is doing so."""
+        if not self._open:
+            self._raise_closed()
+        if self._compaction is None or not self._compaction.running:
+            self._compaction = Vacuum(self._maintain)
+            self._compaction.advance()
+        return self._compaction
+
+    def _maintain(self, step: Callable[[sqlite3.Connection], None]) -> str:
+        """Run `step` outside a transaction. Returns an error text if the disk is full."""
+        if not self._open:
+            self._raise_closed()
+        try:
+            try:
+                self._db.rollback()
+                step(self._db)
+            finally:
+                self._restart_transaction()
+        except _ERRORS as error:
+            if not database.is_disk_full(error):
+                raise self._stop("a compaction", error) from error
+            return database.describe(error)
+        return ""
+
+    def compactions_paused(self) -> bool:
+        """False: SQLite reuses free pages without a compaction."""
+        return False
+
+    def disk_bytes(self) -> int:
+        total = 0
+        for name in (SQLITE_FILE, LOG_FILE):
+            with suppress(OSError):
+                total += (self._path / name).stat().st_size
+        return total
+
+    def _has_room(self, free: int, reserve: int) -> bool:
+        return free >= reserve
+
+    def _detach(self) -> None:
+        # Acknowledged writes are in the log, even if closing fails to copy it into the database.
+        with suppress(*_ERRORS):
+            self._resources.close()

@@ -1,0 +1,3 @@
+"""Makes the import fail as it does where the package is not installed."""
+
+raise ModuleNotFoundError("No module named 'rocksdict'", name="rocksdict")
