@@ -10,13 +10,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo import web
-from dynamo.cli.common.shared import ALWAYS_AVAILABLE, Shell, command
+from dynamo.cli.common.shared import ALWAYS_AVAILABLE, DURATION, Shell, command
 
 if TYPE_CHECKING:
     from dynamo.gateway.access import Tokens
 
 DEFAULT_PORT = 8098
 WORKERS_MAX = 64
+# A proxy must close an idle connection first. Common ones wait for 60 to 600 seconds.
+KEEP_ALIVE_S = 620.0
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
@@ -58,6 +60,14 @@ FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     metavar="NAME",
     help="Accept this name in the Host header. Requires --tokens, and can be repeated.",
 )
+@click.option(
+    "--keep-alive",
+    type=DURATION,
+    default=KEEP_ALIVE_S,
+    metavar="TIME",
+    help="How long to keep an idle connection open. It must exceed the idle timeout of a load "
+    f"balancer. Default: {KEEP_ALIVE_S:.0f}s.",
+)
 @click.option("--tls-cert", type=FILE, help="Serve HTTPS with this PEM certificate chain.")
 @click.option("--tls-key", type=FILE, help="PEM private key, unless it is in --tls-cert.")
 @ALWAYS_AVAILABLE
@@ -68,12 +78,14 @@ def gateway(
     workers: int,
     tokens_file: Path | None,
     allow_host: tuple[str, ...],
+    keep_alive: float,
     tls_cert: Path | None,
     tls_key: Path | None,
 ) -> None:
     """Serve the ring over HTTP, for programs in any language.
 
-    The routes are described at /openapi.json. Requires the web extra.
+    The routes are described at /openapi.json. Health checks can use /livez and /readyz. Requires
+    the web extra.
     """
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens
@@ -101,7 +113,7 @@ def gateway(
             shell.print(url)
             sys.stdout.flush()
         settings = GatewaySettings(
-            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available
+            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive
         )
         run_workers(settings.run, listener, workers)
 

@@ -3,10 +3,10 @@
     app          the ASGI application: authenticates, routes and reports errors
     openapi      builds /openapi.json from the routes
     routes       the table of operations
-    keys, pages, batch, crdts    the handlers
+    keys, pages, names, batch, crdts, health    the handlers
     waiting      conditional reads and long polls
     call         one request's bucket, key, parameters and body
-    parameters, conditions, values, schemas    the formats of queries, headers and bodies
+    parameters, fields, conditions, values, schemas    the formats of queries, headers and bodies
     access       bearer tokens and their clients
     errors, limits
 

@@ -77,8 +77,11 @@ class Clients:
             raise HttpError(401, message, headers={"WWW-Authenticate": "Bearer"})
         return self._clients[key]
 
+    def all(self) -> list[AsyncClient]:
+        return [*self._clients.values()]
+
     async def aclose(self) -> None:
-        for client in self._clients.values():
+        for client in self.all():
             await client.aclose()
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import gc
 import resource
-from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from socket import socket
 from typing import Any
@@ -19,13 +19,18 @@ from starlette.types import Receive, Scope, Send
 from dynamo.client.api.aio import connect_async
 from dynamo.client.causality.callers import request as request_scope
 from dynamo.client.errors import DynamoError
-from dynamo.gateway import openapi, routes
+from dynamo.gateway import fields, health, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
 from dynamo.web.application import application, bearer_token
 from dynamo.web.responses import HttpError, json_response
 from dynamo.web.serving import serve
+
+HOST_HINT = (
+    "Start the gateway with --allow-host NAME and --tokens FILE. Behind a proxy, forward the "
+    "client's Host header, as in nginx's `proxy_set_header Host $http_host`"
+)
 
 
 class Gateway(BaseRoute):
@@ -38,7 +43,21 @@ class Gateway(BaseRoute):
         self._clients = Clients(connect, tokens)
         self._authenticated = tokens is not None
         self._document = openapi.document(self._authenticated)
-        self.app = application([self], hosts=hosts, lifespan=self._lifespan)
+        self._public: dict[str, Callable[[], Awaitable[Response]]] = {
+            "/openapi.json": self._describe,
+            health.LIVE: health.live,
+            health.READY: health.Readiness(self._clients.all()).respond,
+        }
+        self.app = application(
+            [self],
+            hosts=hosts,
+            lifespan=self._lifespan,
+            host_hint=HOST_HINT,
+            public_paths=(health.LIVE, health.READY),  # probes send an address as Host, or none
+        )
+
+    async def _describe(self) -> Response:
+        return json_response(self._document)
 
     @asynccontextmanager
     async def _lifespan(self, app: Starlette) -> AsyncIterator[None]:
@@ -50,28 +69,31 @@ class Gateway(BaseRoute):
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         requests = self.worker.requests
-        requests.take()
+        load = 0 if scope["path"] == health.LIVE else 1  # an overloaded gateway needs no restart
+        requests.take(load)
         try:
             response = await self._respond(scope, receive)
         except DynamoError as error:
             response = http_error(error).response()
         finally:
-            requests.release()
+            requests.release(load)
         await response(scope, receive, send)
 
     async def _respond(self, scope: Scope, receive: Receive) -> Response:
-        method, path = scope["method"], scope["raw_path"]
-        if path == b"/openapi.json":
+        method, path, headers = scope["method"], scope["path"], fields.combined(scope)
+        if path in self._public:
             if method not in ("GET", "HEAD"):
-                raise HttpError(405, "/openapi.json is read-only", headers={"Allow": "GET, HEAD"})
-            return json_response(self._document)
+                raise HttpError(405, f"{path} is read-only", headers={"Allow": "GET, HEAD"})
+            return await self._public[path]()
         token = bearer_token(Request(scope)) if self._authenticated else b""
         client = self._clients.authenticate(token)
-        operation, query = routes.match(method, path, scope["query_string"])
-        call = Call(self.worker, client, query, _headers(scope), receive)
+        operation, query = routes.match(method, scope["raw_path"], scope["query_string"])
+        call = Call(self.worker, client, query, headers, receive)
         try:
             with request_scope():  # one caller's reads must not affect another's writes
                 response = await operation.handler(call)
+            if operation.method == "GET" and "wait" not in operation.parameters:
+                response = call.conditions().without_etag(response)
         except DynamoError as error:
             response = http_error(error).response()
         finally:
@@ -79,14 +101,6 @@ class Gateway(BaseRoute):
         if call.degraded:
             response.raw_headers.append((b"dynamo-degraded", b"true"))
         return response
-
-
-def _headers(scope: Scope) -> dict[bytes, bytes]:
-    """Return the request headers. Repeated ones are joined with commas, as HTTP specifies."""
-    headers: dict[bytes, bytes] = {}
-    for name, value in scope["headers"]:
-        headers[name] = b"%b, %b" % (headers[name], value) if name in headers else value
-    return headers
 
 
 @dataclass(frozen=True)
@@ -99,6 +113,7 @@ class GatewaySettings:
     hosts: Collection[str]
     tls: dict[str, Any]
     always_available: bool | None = None
+    keep_alive: float = 5
 
     def run(self, listener: socket) -> None:
         """Serve until SIGINT or SIGTERM."""
@@ -111,8 +126,10 @@ class GatewaySettings:
         # Each waiting request holds a descriptor, and the usual soft limit is only 1,024.
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if 0 <= soft < hard:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            with suppress(ValueError, OSError):  # macOS can refuse its own hard limit
+                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         # Requests free what they allocate, so frequent collections would find almost nothing.
         gc.freeze()
         gc.set_threshold(20_000)
-        serve(gateway.app, listener, on_shutdown=gateway.worker.stopping.set, **self.tls)
+        server = {"timeout_keep_alive": self.keep_alive, **self.tls}
+        serve(gateway.app, listener, on_shutdown=gateway.worker.stopping.set, **server)

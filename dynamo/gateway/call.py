@@ -10,7 +10,7 @@ from starlette.types import Receive
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.gateway import json_text, limits, parameters, values
+from dynamo.gateway import fields, json_text, limits, parameters, values
 from dynamo.gateway.conditions import Conditions
 from dynamo.gateway.limits import Budget
 from dynamo.gateway.rights import RightsCache
@@ -53,8 +53,9 @@ class Call:
         self.receive = receive
         self.buffered = 0
         self.degraded = False
-        bucket = query["bucket"].decode(errors="surrogateescape")  # the client rejects non-UTF-8
-        view: AsyncBucket[bytes] = client._derived(name=bucket)
+        view: AsyncBucket[bytes] = client
+        if "bucket" in query:  # the client rejects a name that is not UTF-8
+            view = client._derived(name=query["bucket"].decode(errors="surrogateescape"))
         if options := {name: query[name] for name in parameters.OPTIONS if name in query}:
             view = view.with_options(**options)
         self.view = view.group(query["group"]) if "group" in query else view
@@ -74,8 +75,9 @@ class Call:
         return Conditions.parse(self.header(b"if-match"), self.header(b"if-none-match"))
 
     def media_type(self) -> str:
-        if self.header(b"content-encoding") not in (None, "identity"):
-            raise HttpError(415, "compressed bodies are not supported: remove Content-Encoding")
+        if {*fields.members(self.header(b"content-encoding") or "")} - {"identity"}:
+            message = "compressed bodies are not supported: remove Content-Encoding"
+            raise HttpError(415, message, headers={"Accept-Encoding": "identity"})
         return values.media_type(self.header(b"content-type") or "")
 
     async def json(self, kind: type[T], items_max: int | None = None) -> T:
@@ -84,8 +86,9 @@ class Call:
         `items_max` applies before decoding, whereas a schema's `max_length` applies after it.
         """
         if self.headers.keys() & {b"if-match", b"if-none-match", b"dynamo-context"}:
-            message = "If-Match, If-None-Match and Dynamo-Context cannot be used with POST"
-            raise HttpError(400, message, error="InvalidHeader")
+            raise fields.invalid(
+                "If-Match, If-None-Match and Dynamo-Context cannot be used with POST"
+            )
         if self.media_type() != values.JSON:
             raise HttpError(415, f"the body must be JSON: set Content-Type to {values.JSON}")
         body = await self.body()

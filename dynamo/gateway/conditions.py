@@ -5,11 +5,18 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from starlette.responses import Response
+
 from dynamo.client.protocol.outcomes import OLD_READ
+from dynamo.gateway import fields
 from dynamo.web.responses import HttpError
 
 ANY = "*"
 WEAK = "W/"
+WEAK_HINT = (
+    "If-Match has a weak ETag, which never matches. A proxy that compresses responses adds the "
+    "W/ prefix: remove it, or turn compression off in the proxy"
+)
 # Quotes are optional, because shells remove them and `dynamo get --json` prints none.
 _TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^"\s*]+))')
 _ITEM = re.compile(r'(?:"[^"]*"|[^,])+')  # a quoted tag can contain commas
@@ -23,7 +30,7 @@ class Conditions(NamedTuple):
 
     @classmethod
     def parse(cls, match: str | None, none_match: str | None) -> Conditions:
-        return cls(_tags("If-Match", match), _tags("If-None-Match", none_match))
+        return cls(_tags("If-Match", match), _tags("If-None-Match", none_match) or None)
 
     def is_match(self, etag: str, exists: bool) -> bool:
         """Whether If-Match is satisfied. A weak tag never satisfies it."""
@@ -33,6 +40,12 @@ class Conditions(NamedTuple):
         """Whether If-None-Match is satisfied. Weak tags count, because proxies weaken them."""
         tags = self.none_match or ()
         return not (exists if tags == (ANY,) else f'"{etag}"' in tags or f'{WEAK}"{etag}"' in tags)
+
+    def without_etag(self, response: Response) -> Response:
+        """Evaluate the conditions of a successful GET that has no ETag: only * matches."""
+        if self.match not in (None, (ANY,)):
+            raise failed(required=self)
+        return Response(None, 304) if self.none_match == (ANY,) else response
 
 
 NONE = Conditions()
@@ -44,16 +57,17 @@ def _tags(name: str, header: str | None) -> tuple[str, ...] | None:
     if header == ANY:
         return (ANY,)
     tags = []
-    for item in _ITEM.findall(header) or [""]:
-        tag = _TAG.fullmatch(item.strip())
+    for item in filter(None, map(str.strip, _ITEM.findall(header))):
+        tag = _TAG.fullmatch(item)
         if tag is None:
-            message = f"{name} must be * or a list of ETag values, not {header!r:.60}"
-            raise HttpError(400, message, error="InvalidHeader")
+            raise fields.invalid(f"{name} must be * or a list of ETag values, not {header!r:.60}")
         tags.append(f'{tag[1] or ""}"{tag[2] or tag[3] or ""}"')
     return tuple(tags)
 
 
-def failed(has_switched: bool = False) -> HttpError:
+def failed(has_switched: bool = False, required: Conditions = NONE) -> HttpError:
     """`has_switched` means that the gateway has used an earlier ring at the same addresses."""
     message = "the current state does not satisfy If-Match or If-None-Match; nothing was changed"
+    if any(tag.startswith(WEAK) for tag in required.match or ()):
+        message += f". {WEAK_HINT}"
     return HttpError(412, f"{message}. {OLD_READ}" if has_switched else message)

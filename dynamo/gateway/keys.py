@@ -19,7 +19,7 @@ from dynamo.client.deadlines import deadline
 from dynamo.client.errors import PreconditionFailed
 from dynamo.client.key_types import resembles_number
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.gateway import conditions, values
+from dynamo.gateway import conditions, fields, values
 from dynamo.gateway.call import Call
 from dynamo.gateway.conditions import ANY, Conditions
 from dynamo.gateway.waiting import Changed, conditional_get
@@ -35,7 +35,9 @@ DEGRADED_POLL_S = 1.0
 async def get(call: Call) -> Response:
     if call.query.get("format") == "entry":
         return await read(call, lambda entry: json_response(values.entry_json(entry)))
-    return await read(call, _value)
+    response = await read(call, lambda entry: _value(entry, call.header(b"accept") or ""))
+    response.raw_headers.append((b"vary", b"Accept"))
+    return response
 
 
 async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Response:
@@ -73,7 +75,7 @@ def _strict(view: AsyncBucket[bytes]) -> AsyncBucket[bytes]:
     return view.with_options(always_available=False) if view._calls.availability else view
 
 
-def _value(entry: Entry[bytes]) -> Response:
+def _value(entry: Entry[bytes], accept: str) -> Response:
     if not entry.exists:
         message = f"{entry.key!r} has no value"
         if entry.group is not None and resembles_number(entry.key):
@@ -84,10 +86,10 @@ def _value(entry: Entry[bytes]) -> Response:
             f"{entry.key!r} has {len(entry.siblings)} concurrent values. To replace them, send "
             "this response's Dynamo-Context header with a PUT"
         )
-        fields = msgspec.structs.asdict(values.entry_json(entry))
-        details = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
+        state = msgspec.structs.asdict(values.entry_json(entry))
+        details = {name: value for name, value in state.items() if value is not msgspec.UNSET}
         return HttpError(409, message, error="ConflictError", details=details).response()
-    media, body = values.to_body(entry.siblings[0])
+    media, body = values.to_body(entry.siblings[0], accept)
     return Response(body, media_type=media)
 
 
@@ -115,7 +117,7 @@ class Write(NamedTuple):
             if none_match is None and match and len(match) == 1 and match[0].startswith('"'):
                 return await self._send(view, AUTO, match[0].strip('"'))
         except PreconditionFailed:
-            raise conditions.failed(view._calls.has_switched_ring()) from None
+            raise conditions.failed(view._calls.has_switched_ring(), self.required) from None
         with deadline(view._calls.options.timeout_ms / 1000):
             return await self._apply_to_any_match(_strict(view))
 
@@ -125,7 +127,7 @@ class Write(NamedTuple):
             entry = await view.read(self.key)
             state = entry.etag, entry.exists
             if not (self.required.is_match(*state) and self.required.is_none_match(*state)):
-                raise conditions.failed(view._calls.has_switched_ring())
+                raise conditions.failed(view._calls.has_switched_ring(), self.required)
             try:
                 return await self._send(view, AUTO, entry.etag)
             except PreconditionFailed:
@@ -156,7 +158,7 @@ def parse_context(token: str | None) -> Context | Auto:
 async def put(call: Call) -> Response:
     if b"content-range" in call.headers:
         message = "partial writes are not supported: send the whole value without Content-Range"
-        raise HttpError(400, message, error="InvalidHeader")
+        raise fields.invalid(message)
     return await _write(call, values.from_body(call.media_type(), await call.body()))
 
 

@@ -30,7 +30,7 @@ class Budget:
         self._what = what
 
     def take(self, amount: int = 1) -> None:
-        if self.used + amount > self._limit:
+        if amount and self.used + amount > self._limit:
             message = f"the gateway has reached its limit of {self._limit:,} {self._what}"
             raise HttpError(429, message, error="Overloaded", headers={"Retry-After": "1"})
         self.used += amount

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.version import VERSION
-from dynamo.gateway import schemas, values
+from dynamo.gateway import health, schemas, values
 from dynamo.gateway.parameters import NAMES, PARAMETERS
 from dynamo.gateway.routes import OPERATIONS, VALUE, ApiOperation
 
@@ -46,17 +46,22 @@ RESPONSE_HEADERS = {
     "Dynamo-Siblings": "The number of values, if concurrent ones remain after the write.",
     "Dynamo-Degraded": "`true` if `always_available` allowed a response without a quorum.",
 }
+HEALTH_CHECKS = {
+    health.LIVE: ("checkLiveness", "Check that the gateway is running", ()),
+    health.READY: ("checkReadiness", "Check that enough nodes respond for a quorum", (429, 503)),
+}
 REFERENCE = "#/components/schemas/{name}"
 BINARY = {"type": "string", "format": "binary"}
 
 
 def document(authenticated: bool) -> Json:
     """Return the document. With `authenticated`, every operation requires a bearer token."""
-    paths: Json = {}
+    paths: Json = {path: {"get": _health_check(*check)} for path, check in HEALTH_CHECKS.items()}
     for operation in OPERATIONS:
         paths.setdefault(operation.path, {})[operation.method.lower()] = _operation(operation)
     bodies = [kind for each in OPERATIONS for kind in (each.request, each.response)]
-    kinds = [schemas.Error, schemas.Conflict, *(k for k in bodies if k not in (None, VALUE))]
+    kinds: list[type] = [schemas.Error, schemas.Conflict, schemas.Health]
+    kinds += [kind for kind in bodies if kind is not None and kind is not VALUE]
     _, components = msgspec.json.schema_components(kinds, ref_template=REFERENCE)
     for schema in components.values():
         schema["description"] = cleandoc(schema["description"])
@@ -70,6 +75,21 @@ def document(authenticated: bool) -> Json:
             "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
         },
     }
+
+
+def _health_check(name: str, summary: str, errors: tuple[int, ...]) -> Json:
+    success = {"description": "Success.", "content": _content(schemas.Health)}
+    return {
+        "operationId": name,
+        "summary": summary,
+        "parameters": [],
+        "security": [],
+        "responses": {"200": success} | {str(status): _error(status) for status in errors},
+    }
+
+
+def _error(status: int) -> Json:
+    return {"description": ERRORS[status], "content": _content(schemas.Error)}
 
 
 def _operation(operation: ApiOperation) -> Json:
@@ -100,8 +120,8 @@ def _responses(operation: ApiOperation, conditional: bool) -> Json:
     is_read = operation.method == "GET"
     impossible = {*(() if operation.request else (408, 415)), *(() if conditional else (412,))}
     responses: Json = {
-        str(status): {"description": text, "content": _content(schemas.Error)}
-        for status, text in ERRORS.items()
+        str(status): _error(status)
+        for status in ERRORS
         if status not in impossible and not (is_read and status == 504)
     }
     success: Json = {"description": "Success."}

@@ -31,7 +31,7 @@ RECHECK_S = 0.5
 class EntryPage:
     """Entries up to the request's `limit` or the size limit."""
 
-    exists = True
+    exists, conflict = True, False
 
     def __init__(self, call: Call) -> None:
         self.entries: list[schemas.Entry] = []
@@ -71,9 +71,13 @@ async def scan(call: Call) -> Response:
         if not limit.expired():
             raise
         if entries.cursor == began:
-            message = f"the scan made no progress in {limits.WORK_S_MAX} seconds"
-            raise HttpError(503, message, error="ScanUnavailable") from None
+            raise no_progress() from None
     return page.response(None if entries.complete else entries.cursor)
+
+
+def no_progress() -> HttpError:
+    message = f"the scan made no progress in {limits.WORK_S_MAX} seconds"
+    return HttpError(503, message, error="ScanUnavailable")
 
 
 async def range_(call: Call) -> Response:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from base64 import urlsafe_b64decode
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
@@ -88,14 +90,20 @@ def _limit(raw: bytes) -> int:
 
 def _path_name(name: str) -> Parameter:
     description = (
-        f"The {name}, as percent-encoded bytes. Most clients cannot send `.` or `..` in a path: "
-        f"put `{PLACEHOLDER}` here, and pass the name in the query parameter `{name}`."
+        f"The {name}, as percent-encoded bytes. Clients and proxies can change `.`, `..` and "
+        f"`//` in a path: use `path_encoding=base64url`, or put `{PLACEHOLDER}` here and pass the "
+        f"name in the query parameter `{name}`."
     )
     return Parameter(bytes, {"type": "string", "minLength": 1}, description)
 
 
 PARAMETERS = {
     **{name: _path_name(name) for name in NAMES},
+    "path_encoding": _word(
+        ["percent", "base64url"],
+        "The encoding of the bucket, group and key in the path. `base64url`, with or without "
+        "padding, survives path normalization.",
+    ),
     "key_type": _word(
         ["text", "integer", "datetime"],
         "The type of the sort key, `start` and `stop`. A datetime is ISO 8601 with a time zone.",
@@ -124,7 +132,7 @@ PARAMETERS = {
         limits.WAIT_S_MAX,
     ),
     "format": _word(["value", "entry"], "With `entry`, the response is an Entry with status 200."),
-    "prefix": _text("Selects the keys that start with this text."),
+    "prefix": _text("Selects the keys or names that start with this text."),
     "start": _text("The lowest sort key, inclusive."),
     "stop": _text("The highest sort key, exclusive."),
     "reverse": _flag("Whether to list in descending order."),
@@ -168,6 +176,14 @@ def parse_query(query: dict[str, bytes], allowed: Collection[str]) -> dict[str, 
         except ValueError as error:
             raise invalid(f"{name} must be {error}, not {sort_keys.text(raw)!r:.40}") from None
     return parsed
+
+
+def from_base64url(name: str, text: bytes) -> bytes:
+    """Decode a name in the path. The standard decoder would skip invalid characters."""
+    if re.fullmatch(rb"[\w-]*={0,2}", text):
+        with suppress(ValueError):
+            return urlsafe_b64decode(text + b"==")
+    raise invalid(f"the {name} in the path is not base64url: {sort_keys.text(text)!r:.40}")
 
 
 def typed_key(raw: bytes, key_type: str) -> SortKey:

@@ -12,20 +12,22 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.responses import Response
 
-from dynamo.gateway import batch, crdts, keys, pages, schemas
+from dynamo.gateway import batch, crdts, keys, names, pages, schemas
 from dynamo.gateway.call import Call
 from dynamo.gateway.parameters import (
     NAMES,
     OPTIONS,
     PLACEHOLDER,
     READ_OPTIONS,
+    from_base64url,
     invalid,
     parse_query,
     split_query,
 )
 from dynamo.web.responses import HttpError
 
-BUCKET, GROUP = "/v1/buckets/{bucket}", "/v1/buckets/{bucket}/groups/{group}"
+ROOT = "/v1/buckets"
+BUCKET, GROUP = ROOT + "/{bucket}", ROOT + "/{bucket}/groups/{group}"
 VALUE = bytes  # as a body type: a stored value, in any media type
 
 
@@ -44,7 +46,8 @@ class ApiOperation(NamedTuple):
 
 _WATCH = (*READ_OPTIONS, "wait")
 _WRITE = (*OPTIONS, "ttl")
-_PAGE = ("prefix", "after", "limit", "values", "r", "sites", "timeout")
+_NAMES = ("prefix", "after", "limit", "r", "sites", "timeout")
+_PAGE = (*_NAMES, "values")
 # Available in buckets and in groups.
 _COMMON = (
     ApiOperation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,
@@ -68,6 +71,10 @@ _RANGE = ApiOperation(
     "GET", "/keys", "range", "Read or watch a group's keys in order", pages.range_,
     (*_PAGE, "start", "stop", "reverse", "key_type", "wait"), None, schemas.Page,
 )  # fmt: skip
+_BUCKETS = ApiOperation("GET", ROOT, "listBuckets", "List the buckets", names.list_buckets,
+                        _NAMES, None, schemas.Buckets)  # fmt: skip
+_GROUPS = ApiOperation("GET", "/groups", "listGroups", "List a bucket's groups", names.list_groups,
+                       _NAMES, None, schemas.Groups)  # fmt: skip
 
 
 def _below(root: str, operation: ApiOperation) -> ApiOperation:
@@ -78,12 +85,13 @@ def _below(root: str, operation: ApiOperation) -> ApiOperation:
     return operation._replace(
         path=path,
         name=operation.name + ("InGroup" if root == GROUP else ""),
-        parameters=(*operation.parameters, *more),
+        parameters=(*operation.parameters, *more, "path_encoding"),
     )
 
 
 OPERATIONS = (
-    *(_below(BUCKET, operation) for operation in (*_COMMON, _SCAN)),
+    _BUCKETS,
+    *(_below(BUCKET, operation) for operation in (*_COMMON, _SCAN, _GROUPS)),
     *(_below(GROUP, operation) for operation in (*_COMMON, _RANGE)),
 )
 _BY_PATH = {
@@ -95,8 +103,8 @@ _BY_PATH = {
 def match(method: str, raw_path: bytes, raw_query: bytes) -> tuple[ApiOperation, dict[str, Any]]:
     """Return a request's operation, and its parameters together with the names in its path."""
     query = split_query(raw_query) if raw_query else {}
-    path, names = _split(raw_path)
-    if "key" in query and "key" not in names:
+    path, in_path = _split(raw_path)
+    if "key" in query and "key" not in in_path:
         path += "/{key}"
     methods = _BY_PATH.get(path)
     if methods is None:
@@ -107,24 +115,28 @@ def match(method: str, raw_path: bytes, raw_query: bytes) -> tuple[ApiOperation,
         allowed = ", ".join([*methods, "HEAD"] if "GET" in methods else methods)
         raise HttpError(405, f"{path} supports {allowed}", headers={"Allow": allowed})
     parsed = parse_query(query, operation.parameters)
-    for name, raw in names.items():
+    is_base64 = parsed.get("path_encoding") == "base64url"
+    for name, raw in in_path.items():
         if name not in parsed:
-            parsed[name] = unquote_to_bytes(raw)
+            parsed[name] = from_base64url(name, raw) if is_base64 else raw
         elif raw not in (b"", PLACEHOLDER.encode()):
             raise invalid(f"with ?{name}=, the {name} in the path must be {PLACEHOLDER}")
     return operation, parsed
 
 
 def _split(raw_path: bytes) -> tuple[str, dict[str, bytes]]:
-    """Return the path's template and its undecoded names. A key may contain slashes."""
-    if not raw_path.startswith(b"/v1/buckets/"):
+    """Return the path's template and its decoded names. A key may contain slashes."""
+    segments = [*map(unquote_to_bytes, raw_path.split(b"/"))]
+    if segments[:3] != [b"", b"v1", b"buckets"]:
         return "", {}
-    path, names = BUCKET, {}
-    names["bucket"], _, rest = raw_path.removeprefix(b"/v1/buckets/").partition(b"/")
-    if rest.startswith(b"groups/"):
-        path = GROUP
-        names["group"], _, rest = rest.removeprefix(b"groups/").partition(b"/")
-    resource, slash, key = rest.partition(b"/")
-    if slash:
-        names["key"] = key
-    return f"{path}/{resource.decode('latin-1')}{'/{key}' if slash else ''}", names
+    if len(segments) == 3:
+        return ROOT, {}
+    path, in_path, rest = BUCKET, {"bucket": segments[3]}, segments[4:]
+    if len(rest) > 1 and rest[0] == b"groups":
+        path, in_path["group"], rest = GROUP, rest[1], rest[2:]
+    if not rest or not rest[0].isalpha():
+        return "", {}
+    path += "/" + rest[0].decode()
+    if len(rest) > 1:
+        path, in_path["key"] = path + "/{key}", b"/".join(rest[1:])
+    return path, in_path

@@ -86,6 +86,29 @@ class Page(Body):
     warning: str | UnsetType = UNSET
 
 
+class Buckets(Body):
+    """Names of buckets. Unless `next` is null, pass it as `after` to continue.
+
+    In a ring that takes longer than one request to scan, a name can be on several pages.
+    """
+
+    buckets: list[JsonKey]
+    next: str | None
+
+
+class Groups(Body):
+    """Names of groups, in no order. Unless `next` is null, pass it as `after` to continue."""
+
+    groups: list[JsonKey]
+    next: str | None
+
+
+class Health(Body):
+    """A successful health check."""
+
+    status: Literal["ok"]
+
+
 class Operation(Value, kw_only=True):
     """One step of a batch. A put has exactly one of `value`, `text`, `b64` and `stored`.
 

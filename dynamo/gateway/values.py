@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 from dynamo.client.calls.results import Entry
 from dynamo.client.encoding import codec
 from dynamo.client.formatting import key_json, value_json
-from dynamo.gateway import json_text, limits, messagepack, schemas
+from dynamo.gateway import fields, json_text, limits, messagepack, schemas
 from dynamo.web.responses import HttpError
 
 T = TypeVar("T")
@@ -46,7 +46,10 @@ def parse_json(data: bytes, kind: type[T] | Any = Any) -> T:
 
 def media_type(content_type: str) -> str:
     """Return JSON, TEXT, BYTES or STORED for a request's Content-Type."""
-    kind, *options = (part.strip() for part in content_type.lower().split(";"))
+    given = {*fields.members(content_type)} or {""}
+    if len(given) > 1:  # a proxy or library has joined repeated headers
+        raise fields.invalid(f"Content-Type must be one media type, not {content_type!r:.60}")
+    kind, parameters = fields.media(given.pop())
     if kind in FORMS:
         message = f"forms are not supported: set Content-Type to {JSON}, {TEXT} or {BYTES}"
         raise HttpError(415, message)
@@ -54,9 +57,8 @@ def media_type(content_type: str) -> str:
         return JSON
     if not kind.startswith("text/"):
         return STORED if kind == STORED else BYTES
-    for name, _, charset in (option.partition("=") for option in options):
-        if name == "charset" and charset.strip('"') not in ("utf-8", "utf8", "us-ascii"):
-            raise HttpError(415, f"text must be UTF-8: convert it, or send it as {BYTES}")
+    if parameters.get("charset", "utf-8") not in ("utf-8", "utf8", "us-ascii"):
+        raise HttpError(415, f"text must be UTF-8: convert it, or send it as {BYTES}")
     return TEXT
 
 
@@ -80,13 +82,13 @@ def from_body(media: str, body: bytes) -> bytes:
     return payload
 
 
-def from_fields(fields: schemas.Operation) -> bytes | None:
+def from_fields(operation: schemas.Operation) -> bytes | None:
     """Return the payload that the fields of a batch operation describe, or None without any."""
     forms: dict[str, Any] = {
-        JSON: fields.value,
-        TEXT: fields.text,
-        BYTES: fields.b64,
-        STORED: fields.stored,
+        JSON: operation.value,
+        TEXT: operation.text,
+        BYTES: operation.b64,
+        STORED: operation.stored,
     }
     given = [(media, data) for media, data in forms.items() if data is not UNSET]
     if len(given) > 1:
@@ -102,8 +104,8 @@ def from_fields(fields: schemas.Operation) -> bytes | None:
 # --- responses ------------------------------------------------------------------------------------
 
 
-def to_body(payload: bytes) -> tuple[str, bytes]:
-    """Return the media type and body for a payload."""
+def to_body(payload: bytes, accept: str = "") -> tuple[str, bytes]:
+    """Return the media type and body for a payload. A CRDT is JSON if `accept` prefers that."""
     tag, data = payload[0] if payload else 0, payload[1:]
     if tag in MEDIA_TYPES:
         return MEDIA_TYPES[tag], data
@@ -112,7 +114,11 @@ def to_body(payload: bytes) -> tuple[str, bytes]:
             if messagepack.is_bytes(data):
                 return BYTES, CODER.decode("", payload)
             return JSON, messagepack.to_json(data)
-    return STORED, payload
+    as_json = tag == codec.CONVERGENT and fields.weight(accept, JSON) > fields.weight(
+        accept, STORED
+    )
+    preview = _preview(payload) if as_json else UNSET
+    return (STORED, payload) if preview is UNSET else (JSON, bytes(preview))
 
 
 def _sibling(payload: bytes, written_at: float) -> schemas.Sibling:

@@ -21,6 +21,9 @@ class State(Protocol):
     @property
     def exists(self) -> bool: ...
 
+    @property
+    def conflict(self) -> bool: ...
+
 
 S = TypeVar("S", bound=State)
 Changed = Callable[[State], bool]
@@ -35,23 +38,27 @@ async def conditional_get(
     """Respond with the current state, or with 304 if it is the one that the caller has.
 
     `watch(state, changed)` waits indefinitely for a later state for which `changed` is true.
+    A 404 or 409 takes precedence over the conditions (RFC 9110, section 13.2.1), except that a
+    long poll can wait for such a state to change.
     """
     required = call.conditions()
     if "wait" in call.query:
         call.view._calls.check_local("a watch")
     state = await read()
-    if required != conditions.NONE:
 
-        def changed(state: State) -> bool:
-            return required.is_none_match(state.etag, state.exists)
+    def changed(state: State) -> bool:
+        return required.none_match is None or required.is_none_match(state.etag, state.exists)
 
-        if not required.is_match(state.etag, state.exists):
-            raise conditions.failed()
-        if "wait" in call.query and not changed(state):
-            state = await _wait(call, lambda: watch(state, changed), read) or state
-        if not changed(state):
-            return Response(None, 304, {"ETag": f'"{state.etag}"'})
-    response = respond(state)
+    if required.match is not None and not required.is_match(state.etag, state.exists):
+        if (response := respond(state)).status_code == 200:
+            raise conditions.failed(required=required)
+    elif changed(state):
+        response = respond(state)
+    elif "wait" in call.query:
+        state = await _wait(call, lambda: watch(state, changed), read) or state
+        response = respond(state) if changed(state) else Response(None, 304)
+    elif (state.exists and not state.conflict) or (response := respond(state)).status_code == 200:
+        response = Response(None, 304)
     response.raw_headers.append((b"etag", b'"%b"' % state.etag.encode()))
     return response
 

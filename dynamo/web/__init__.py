@@ -2,6 +2,7 @@
 
     application   builds a Starlette application with the guard and JSON errors
     guard         checks `Host` and `Origin`, and adds security headers
+    http1         request targets, message framing and `Expect`
     responses     JSON responses and errors
     serving       opens the port and runs uvicorn
     workers       runs several server processes on one port

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Lifespan
 
-from dynamo.web.guard import NO_ACTIVE_CONTENT, BrowserGuard
+from dynamo.web.guard import HOST_HINT, NO_ACTIVE_CONTENT, BrowserGuard
 from dynamo.web.responses import HttpError
 
 
@@ -21,16 +21,18 @@ def application(
     hosts: Collection[str] = (),
     policy: str = NO_ACTIVE_CONTENT,
     lifespan: Lifespan[Starlette] | None = None,
+    host_hint: str = HOST_HINT,
+    public_paths: Collection[str] = (),
 ) -> ASGIApp:
     """Return an application for `routes`, whose endpoints report errors by raising `HttpError`.
 
-    `hosts` are the allowed host names besides loopback. `policy` is the Content-Security-Policy.
+    `policy` is the Content-Security-Policy. `BrowserGuard` describes the options for hosts.
     """
     app = Starlette(routes=routes, lifespan=lifespan)
     app.router.redirect_slashes = False
     for kind in (HttpError, HTTPException, Exception):
         app.add_exception_handler(kind, _error_response)
-    return BrowserGuard(app, hosts, policy)
+    return BrowserGuard(app, hosts, policy, host_hint, public_paths)
 
 
 def bearer_token(request: Request) -> bytes:

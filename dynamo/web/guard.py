@@ -12,8 +12,10 @@ import ipaddress
 import re
 from collections.abc import Collection
 
+from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dynamo.web import http1
 from dynamo.web.responses import HttpError
 
 ANY_HOST = "*"
@@ -25,7 +27,8 @@ HEADERS = (
     (b"referrer-policy", b"same-origin"),
     (b"cross-origin-resource-policy", b"same-origin"),
 )
-_HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z._-]+))(?::[0-9]{1,5})?")
+HOST_HINT = "Connect to localhost or 127.0.0.1"
+_HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z._~%!$&'()*+,;=-]*))(?::[0-9]*)?")  # RFC 3986
 
 
 def is_loopback(host: str) -> bool:
@@ -37,15 +40,25 @@ def is_loopback(host: str) -> bool:
 
 
 class BrowserGuard:
-    """ASGI middleware. It allows loopback hosts and `hosts`, which may contain `ANY_HOST`."""
+    """ASGI middleware. It allows loopback hosts and `hosts`, which may contain `ANY_HOST`.
+
+    `host_hint` is the remedy for any other host. `public_paths` are served for every host.
+    """
 
     def __init__(
-        self, app: ASGIApp, hosts: Collection[str] = (), policy: str = NO_ACTIVE_CONTENT
+        self,
+        app: ASGIApp,
+        hosts: Collection[str] = (),
+        policy: str = NO_ACTIVE_CONTENT,
+        host_hint: str = HOST_HINT,
+        public_paths: Collection[str] = (),
     ) -> None:
         self._app = app
         self._hosts = {host.lower().strip("[]") for host in hosts}
+        self._host_hint = host_hint
+        self._public_paths = public_paths
         self._headers = (*HEADERS, (b"content-security-policy", policy.encode()))
-        self._allows = functools.lru_cache(maxsize=32)(self._allows_uncached)
+        self._host_error = functools.lru_cache(maxsize=32)(self._host_error_uncached)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -57,25 +70,36 @@ class BrowserGuard:
                 message["headers"] = [*message.get("headers", ()), *self._headers]
             await send(message)
 
-        error = self._check(scope)
-        await (error.response() if error else self._app)(scope, receive, send_with_headers)
+        scope = http1.to_origin_form(scope)
+        headers, app = dict(scope["headers"]), self._app
+        if error := http1.framing_error(scope, headers) or self._check(scope, headers):
+            app = error.response()
+        elif scope["method"] == "OPTIONS" and scope["raw_path"] == b"*":
+            app = Response(None, 204)
+        if b"expect" in headers:
+            await app(scope, *http1.closing_unless_continued(receive, send_with_headers))
+        else:
+            await app(scope, receive, send_with_headers)
 
-    def _check(self, scope: Scope) -> HttpError | None:
-        hosts = [value.lower() for name, value in scope["headers"] if name == b"host"]
-        if len(hosts) != 1 or not self._allows(hosts[0]):
-            message = "the Host header is not an allowed name of this server"
-            return HttpError(403, message, error="HostNotAllowed")
+    def _check(self, scope: Scope, headers: dict[bytes, bytes]) -> HttpError | None:
+        host = headers.get(b"host", b"").lower()  # h11 has rejected a repeated one
+        if scope["path"] not in self._public_paths and (error := self._host_error(host)):
+            return error
         # Both schemes are accepted, because a proxy may terminate TLS.
-        own = (b"http://" + hosts[0], b"https://" + hosts[0])
+        own = (b"http://" + host, b"https://" + host)
         for name, value in scope["headers"]:
             if name == b"origin" and value.lower() not in own:
                 message = "requests from other websites are not allowed"
                 return HttpError(403, message, error="OriginNotAllowed")
         return None
 
-    def _allows_uncached(self, header: bytes) -> bool:
-        match = _HOST.fullmatch(header.decode("latin-1"))
+    def _host_error_uncached(self, header: bytes) -> HttpError | None:
+        match = _HOST.fullmatch(text := header.decode("latin-1"))
         if match is None:
-            return False
+            message = f"the Host header must be a name and an optional port, not {text!r:.100}"
+            return HttpError(400, message, error="InvalidHeader")
         host = match[1] or match[2]
-        return ANY_HOST in self._hosts or host in self._hosts or is_loopback(host)
+        if ANY_HOST in self._hosts or host in self._hosts or is_loopback(host):
+            return None
+        message = f"the Host header {host!r:.100} is not an allowed name of this server"
+        return HttpError(403, f"{message}. {self._host_hint}", error="HostNotAllowed")

@@ -1,10 +1,14 @@
-"""One ring and one gateway for all tests of this package. Each test has its own bucket."""
+"""One ring and one gateway for all tests of this package. Each test has its own bucket.
+
+A thorough run repeats each test that uses `url` through nginx, with the shipped configuration.
+"""
 
 from itertools import count
 
 import pytest
 
 import dynamo
+from tests.support import nginx
 from tests.support.gateway import Api, gateway_for, running
 
 _numbers = count()
@@ -22,9 +26,20 @@ def gateway(ring):
 
 
 @pytest.fixture(scope="package")
-def url(gateway):
+def direct_url(gateway):
     with running(gateway) as base:
         yield base
+
+
+@pytest.fixture(scope="package")
+def nginx_url(direct_url):
+    with nginx.proxy(direct_url) as base:
+        yield base
+
+
+@pytest.fixture(params=["direct", pytest.param("nginx", marks=pytest.mark.thorough)])
+def url(request):
+    return request.getfixturevalue(f"{request.param}_url")
 
 
 @pytest.fixture

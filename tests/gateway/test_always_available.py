@@ -157,7 +157,7 @@ def test_openapi_describes_the_header_wherever_the_parameter_applies(api):
         for operation in operations.values():
             names = [parameter["name"] for parameter in operation["parameters"]]
             success = operation["responses"][min(operation["responses"])]
-            applies = not path.endswith("/keys")
+            applies = path.endswith(("/{key}", "/batch"))
             assert ("always_available" in names) == applies
             assert (HEADER in success.get("headers", {})) == applies
     responses = paths["/v1/buckets/{bucket}/keys/{key}"]["get"]["responses"]

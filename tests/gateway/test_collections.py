@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from dynamo.gateway import limits
+from dynamo.gateway.values import JSON, STORED
 from tests.support.gateway import cause
 
 pytestmark = pytest.mark.net
@@ -114,7 +115,7 @@ def test_ranges_select_and_order_keys_of_every_type(api, kv):
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=1001", "after=x", "after=%FF", "r=9"])
-@pytest.mark.parametrize("path", ["/keys", "/groups/g/keys"])
+@pytest.mark.parametrize("path", ["/keys", "/groups", "/groups/g/keys"])
 def test_an_invalid_listing_is_rejected(api, path, query):
     assert cause(api.get(f"{path}?{query}"))[0] == 400
 
@@ -152,3 +153,47 @@ def test_crdt_types_and_arguments_are_checked(api, kv):
     for header in ("if_match", "if_none_match", "dynamo_context"):
         assert cause(api.post("/counters/c", {"increment": 1}, **{header: "*"}))[0] == 400
     assert "c" not in kv
+
+
+@pytest.mark.parametrize(
+    ("accept", "is_json"),
+    [
+        ("application/json", True),
+        ("Application/JSON; charset=utf-8", True),
+        ("application/json, text/plain", True),
+        ("*/*;q=0.5, application/json", True),
+        (f"application/*, {STORED};q=0", True),
+        ("*/*", False),
+        ("application/json, text/plain, */*", False),
+        ("application/json;q=0", False),
+        (f"application/json;Q=0.4, {STORED};q=.5", False),
+        ('text/html;x="a, application/json"', False),
+        ("", False),
+    ],
+)
+def test_a_crdt_is_json_if_the_request_prefers_that(api, kv, accept, is_json):
+    kv.counter("c").increment(3)
+    reply = api.get("/keys/c", accept=accept)
+    assert reply.headers["Content-Type"] == (JSON if is_json else STORED)
+    assert (reply.body == b"3", reply.headers["Vary"]) == (is_json, "Accept")
+
+
+def test_every_crdt_type_has_a_json_form_and_other_values_are_unchanged(api, kv):
+    with kv.map("map") as fields:
+        fields.counter("logins").increment()
+        fields.set("tags").add("a", b"\xff")
+        fields.map("address").register("city").set("Oslo")
+    kv.set("set").add(2, 1)
+    kv.flag("flag").enable()
+    kv.register("register").set({"a": [1]})
+    for key, value in {
+        "map": {"logins": 1, "tags": ["a", {"b64": "/w=="}], "address": {"city": "Oslo"}},
+        "set": [1, 2],
+        "flag": True,
+        "register": {"a": [1]},
+    }.items():
+        reply = api.get(f"/keys/{key}", accept=JSON)
+        assert (reply.json(), reply.headers["ETag"]) == (value, f'"{kv.read(key).etag}"')
+        assert cause(api.put(f"/keys/{key}", value)) == (409, "WrongType")
+    kv["plain"] = {1, 2}
+    assert api.get("/keys/plain", accept=JSON).headers["Content-Type"] == STORED

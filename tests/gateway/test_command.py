@@ -9,8 +9,9 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from contextlib import closing, suppress
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,7 @@ def secret(path, text):
         ("--allow-host kv.test:80", f"{TOKENS[0]} -", "without a scheme or port"),
         ("--tls-key file", None, "requires --tls-cert"),
         ("--tls-cert file", None, "PEM certificate"),
+        ("--keep-alive 0", None, "--keep-alive"),
         ("--workers 0", None, "--workers"),
         ("--url http://kv.test", None, "not a dynamo URL"),
         ("--tokens file", None, "chmod 600"),
@@ -110,7 +112,9 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
         for headers in ({}, {"authorization": "Bearer " + "d" * 32}):
             reply = carts.get("/keys/k", **headers)
             assert (cause(reply)[0], reply.headers["WWW-Authenticate"]) == (401, "Bearer")
+        assert fetch(url, "/readyz").status == 200  # although one token has no access key
         assert carts.put("/keys/k", 1, **writer).status == 204
+        assert carts.get("/groups", **reader).json() == {"groups": [], "next": None}
         assert carts.get("/keys/k", **reader).json() == 1
         for denied in (
             carts.put("/keys/k", 2, **reader),
@@ -118,6 +122,8 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
             carts.delete("/keys/k", **writer),
             other.get("/keys/k", **writer),
             other.get("/keys", **writer),
+            other.get("/groups", **writer),
+            fetch(url, "/v1/buckets", headers=writer),
             other.get("/groups/g/keys", **writer),
         ):
             assert cause(denied) == (403, "AccessDenied")
@@ -181,6 +187,21 @@ def test_workers_serve_tls(ring, kv, tmp_path):
             assert connection.getresponse().read() == b"1"
 
 
+@pytest.mark.net
+@pytest.mark.thorough
+def test_an_idle_connection_is_closed_after_the_keep_alive_time(ring):
+    arguments = ["--url", ring.url, "--port", "0", "--keep-alive", "7s"]
+    with (
+        served("gateway", *arguments) as url,
+        closing(HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection,
+    ):
+        began = time.monotonic()
+        connection.request("GET", "/livez")
+        connection.getresponse().read()
+        assert connection.sock.recv(1) == b""
+        assert time.monotonic() - began >= 7  # uvicorn's default is 5
+
+
 def workers_of(process):
     pids = set()
     for pid in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
@@ -223,4 +244,6 @@ def test_the_gateway_starts_before_its_ring(tmp_path):
             api = Api(url, "b")
             for reply in (api.put("/keys/k", 1), api.get("/keys"), api.get("/keys/k?wait=300")):
                 assert cause(reply)[0] == 503
+            assert fetch(url, "/livez").status == 200
+            assert cause(fetch(url, "/readyz")) == (503, "NotReady")
     assert re.search("Warning: .*503 until the ring responds", (tmp_path / "log").read_text(), re.S)

@@ -12,7 +12,7 @@ from dynamo.gateway import limits
 from dynamo.gateway.app import Gateway
 from dynamo.testing import FakeAsyncClient
 from tests.support.gateway import Api, cause, running, until
-from tests.support.http_client import Reply
+from tests.support.http_client import Reply, fetch
 
 pytestmark = pytest.mark.net
 
@@ -108,5 +108,6 @@ def test_requests_and_buffers_are_bounded_and_a_partial_body_is_not_stored(api, 
         with unfinished_put(api, "Content-Length: 1"):
             until(lambda: worker.requests.used == 2)
             assert cause(api.get("/keys/k")) == (429, "Overloaded")
+            assert [fetch(api.url, path).status for path in ("/livez", "/readyz")] == [200, 429]
     until(lambda: worker.requests.used == worker.buffered.used == 0)
     assert api.get("/keys/k").status == 404

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from dynamo.gateway.values import BYTES, JSON, STORED
-from tests.support.gateway import Api, cause, key_path, until
+from tests.support.gateway import Api, base64url, cause, key_path, until
 from tests.support.http_client import fetch
 
 pytestmark = pytest.mark.net
@@ -27,9 +27,13 @@ def nested(depth):
     return b"[" * depth + b"]" * depth
 
 
-def test_any_key_round_trips_in_the_path_and_in_the_query(api, kv):
+def test_any_key_round_trips_in_the_path_and_in_the_query(api, kv, direct_url):
     for number, key in enumerate(KEYS):
-        assert api.put(key_path(key), number).status == 204
+        is_refused = api.url != direct_url and "%00" in key_path(key)  # by nginx
+        if is_refused:
+            assert "path_encoding=base64url" in api.put(key_path(key), number).json()["message"]
+        path = f"/keys/-?key={quote(key, safe='')}" if is_refused else key_path(key)
+        assert api.put(path, number).status == 204
     for number, key in enumerate(KEYS):
         assert kv[key] == number
         for path in ("/keys", "/keys/", "/keys/-"):
@@ -44,6 +48,19 @@ def test_any_key_round_trips_in_the_path_and_in_the_query(api, kv):
 def test_buckets_and_groups_can_be_named_in_the_query(url, kv):
     kv.bucket("..").group(".")[".."] = 1
     assert Api(url, "-").get("/groups/-/keys/-?bucket=..&group=.&key=..").json() == 1
+
+
+def test_names_in_the_path_can_be_base64url(url, kv):
+    api = Api(url, base64url(kv.name))
+    for number, key in enumerate(KEYS):
+        assert api.put(f"/keys/{base64url(key)}?path_encoding=base64url", number).status == 204
+        assert kv[key] == number
+    kv.group("..")[17] = "order"
+    for key in ("MTc", "MTc=", "MTc%3D", "-"):
+        query = "?path_encoding=base64url&key_type=integer" + ("&key=17" if key == "-" else "")
+        assert api.get(f"/groups/Li4/keys/{key}{query}").json() == "order"
+    for key in ("a", "a/bc", "a+bc", "YQ==YQ", "%FF", "YQ%0A"):
+        assert cause(api.get(f"/keys/{key}?path_encoding=base64url")) == (400, "InvalidParameter")
 
 
 @pytest.mark.parametrize("value", [DOCUMENT, "text", None, [], 1e300])
@@ -106,7 +123,7 @@ class Recorded:
 
 
 def test_a_pickle_is_neither_loaded_nor_accepted(api, kv):
-    pickles = kv.bucket(kv.name, codec="pickle")
+    pickles, Recorded.loads = kv.bucket(kv.name, codec="pickle"), 0
     pickles["k"] = Recorded()
     reply = api.get("/keys/k")
     assert (reply.headers["Content-Type"], reply.body[0]) == (STORED, 6)
@@ -168,7 +185,8 @@ def test_conditions(api, kv):
         assert api.put("/keys/k", 0, if_none_match=header).status == 412
     for header in ('"other"', f"W/{etag}", '""'):
         assert api.get("/keys/k", if_match=header).status == 412
-        assert api.put("/keys/k", 0, if_match=header).status == 412
+        refused = api.put("/keys/k", 0, if_match=header)
+        assert (refused.status, "weak" in refused.json()["message"]) == (412, "W/" in header)
     assert api.put("/keys/k", 2, if_match=f'"other", {etag}').status == 204
     assert api.delete("/keys/k", if_match=etag).status == 412
     assert api.get("/keys/k", if_none_match=etag).json() == 2
@@ -195,6 +213,7 @@ def test_one_of_many_racing_conditional_writes_wins(api, kv):
             "w=" + "9" * 5000, "timeout=11s", "sloppy=1", "wait=1s", "key=other", "key_type=text",
             "w=" + "9" * 30, "ttl=" + "9" * 307, "ttl=" + "9" * 400,
         )),
+        ("/keys/k?path_encoding=hex", "InvalidParameter"),
         ("/keys/k?w=4", "ConfigurationError"),
         ("/keys/", "KeyInvalid"),
         ("/keys/" + "k" * 1025, "KeyTooLong"),
@@ -258,4 +277,6 @@ def test_unknown_routes_methods_and_origins_are_json_errors(api, url):
     reply = api.put("/counters/k", 1)
     assert (cause(reply)[0], reply.headers["Allow"]) == (405, "GET, POST, HEAD")
     assert cause(api.put("/keys/k", 1, origin="http://a.test")) == (403, "OriginNotAllowed")
-    assert cause(api.get("/keys/k", host="a.test")) == (403, "HostNotAllowed")
+    refused = api.get("/keys/k", host="a.test")
+    assert cause(refused) == (403, "HostNotAllowed")
+    assert all(word in refused.json()["message"] for word in ("a.test", "--allow-host"))

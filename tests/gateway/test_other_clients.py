@@ -5,12 +5,13 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from tests.support import wheel
+from tests.support import nginx, wheel
 from tests.support.gateway import Api
 from tests.support.serving import served
 
@@ -24,10 +25,17 @@ def needs(program):
 
 
 @pytest.fixture(scope="module")
-def url(ring, tmp_path_factory):
+def installed_url(ring, tmp_path_factory):
     installed = wheel.install(tmp_path_factory.mktemp("wheel"))
     arguments = ["--url", ring.url, "--port", "0", "--timeout", "10", "--workers", "2"]
     with served("gateway", *arguments, **installed) as base:
+        yield base
+
+
+@pytest.fixture(params=["direct", "nginx"])
+def url(request, installed_url):
+    direct = request.param == "direct"
+    with nullcontext(installed_url) if direct else nginx.proxy(installed_url) as base:
         yield base
 
 
@@ -70,16 +78,17 @@ SCHEMATHESIS = """
 "query.pr" = "one"
 "query.w" = "all"
 "query.pw" = "1"
+"query.path_encoding" = "percent"
 """
 
 
 @pytest.mark.skipif(not find_spec("schemathesis"), reason="requires the test-thorough extra")
-def test_schemathesis(url, tmp_path):
+def test_schemathesis(installed_url, tmp_path):
     (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS)
     options = f"--exclude-checks {EXCLUDED_CHECKS} --phases fuzzing --max-examples 20 --seed 1"
-    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{url}/openapi.json"]
+    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{installed_url}/openapi.json"]
     done = subprocess.run(
         [*command, *options.split()], cwd=tmp_path, env=DIRECT, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Tested: 18" in done.stdout
+    assert "Tested: 22" in done.stdout

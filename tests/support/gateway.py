@@ -2,6 +2,7 @@
 
 import json
 import time
+from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -29,6 +30,10 @@ def gateway_for(url: str, tokens: Any = None, **options: Any) -> Gateway:
 
 def key_path(key: str | bytes) -> str:
     return "/keys/" + quote(key, safe="")
+
+
+def base64url(name: str | bytes) -> str:
+    return urlsafe_b64encode(name.encode() if isinstance(name, str) else name).decode().rstrip("=")
 
 
 def until(condition: Callable[[], object], seconds: float = 60) -> None:

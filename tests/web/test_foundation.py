@@ -38,15 +38,25 @@ def url():
         yield base
 
 
-@pytest.mark.parametrize("host", ["localhost:9", "127.0.0.2", "[::1]:80", "kv.TEST:443"])
+@pytest.mark.parametrize(
+    "host", ["localhost:9", "localhost:", "127.0.0.2", "[::1]:80", "kv.TEST:443"]
+)
 def test_loopback_and_listed_hosts_are_allowed_on_any_port(url, host):
     assert fetch(url, headers={"Host": host, "Origin": f"http://{host}"}).status == 200
 
 
-@pytest.mark.parametrize("host", ["other.test", "127.0.0.1.other.test", "localhost:1@a.test", ""])
+@pytest.mark.parametrize("host", ["other.test", "127.0.0.1.other.test", "a~b.test:", ""])
 def test_other_hosts_are_rejected(url, host):
     reply = fetch(url, headers={"Host": host})
     assert (reply.status, reply.json()["error"]) == (403, "HostNotAllowed")
+
+
+@pytest.mark.parametrize(
+    "host", ["localhost:1@a.test", "localhost/x", "a b", "localhost:x", "[::1"]
+)
+def test_a_malformed_host_is_a_bad_request(url, host):
+    reply = fetch(url, headers={"Host": host})
+    assert (reply.status, reply.json()["error"]) == (400, "InvalidHeader")
 
 
 @pytest.mark.parametrize("origin", ["http://other.test", "null", "http://127.0.0.1:1"])

@@ -41,9 +41,20 @@ class Properties(NamedTuple):
 
 def read(calls: CallContext) -> Flow[Properties]:
     """Read the bucket's properties from one node."""
+    return _properties(_bucket_fields(calls, (yield from _report(calls))))
+
+
+def names(calls: CallContext) -> Flow[list[bytes]]:
+    """Read the names of the buckets that have properties from one node."""
+    listed = msgspec.json.decode((yield from _report(calls))).get("buckets", ())
+    return [bytes.fromhex(fields["bucket"]) for fields in listed]
+
+
+def _report(calls: CallContext) -> Flow[bytes]:
     op = Op(m.Status, b"", calls.deadline_ms(), StatusParams("buckets"), tries=calls.options.tries)
     yield op
-    return _properties(_bucket_fields(calls, response_of(op).body))
+    body: bytes = response_of(op).body
+    return body
 
 
 def change(calls: CallContext, wanted: dict[str, Any]) -> Flow[Properties]:

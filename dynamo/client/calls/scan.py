@@ -210,6 +210,16 @@ class ScanWalk:
             else:
                 yield from self._list()
 
+    def list_keys(self) -> Generator[list[Op], list[Op], list[bytes]]:
+        """Instead of `fetch`, return the next storage keys unread. Some may have no value."""
+        if self._ring is None:
+            yield from self._learn()
+        if not self.complete:
+            yield from self._list()
+        storage_keys = list(self._keys)
+        self._keys.clear()
+        return storage_keys
+
     # --- the ring -----------------------------------------------------------------------------
 
     def _learn(self) -> Fetch:

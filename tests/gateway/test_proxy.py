@@ -1,0 +1,112 @@
+"""Health checks, and what nginx does with its default and with the shipped settings."""
+
+import re
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
+
+import pytest
+
+import dynamo
+from dynamo.cli.gateway import KEEP_ALIVE_S
+from dynamo.gateway import limits
+from tests.gateway.test_keys import KEYS
+from tests.support import nginx
+from tests.support.gateway import Api, base64url, cause, gateway_for, running, until
+from tests.support.http_client import fetch
+
+pytestmark = pytest.mark.net
+
+
+@pytest.mark.parametrize("path", ["/livez", "/readyz"])
+def test_health_checks_accept_any_host_and_only_reads(url, path):
+    assert fetch(url, path, headers={"Host": "10.1.2.3:8098"}).json() == {"status": "ok"}
+    assert fetch(url, path, "HEAD").status == 200
+    assert cause(fetch(url, path, "POST")) == (405, "MethodNotAllowed")
+    assert fetch(url, "/openapi.json").json()["paths"][path]["get"]["security"] == []
+
+
+@pytest.mark.thorough
+def test_a_gateway_is_ready_while_it_can_reach_a_quorum():
+    with dynamo.local(nodes=3, partitions=4, durability="memory") as ring:
+        via = ring.url_of("n1").removeprefix("dynamo://").partition("?")[0]
+        with (
+            running(gateway_for(ring.url)) as usual,
+            running(gateway_for(f"dynamo://{via}?via={via}")) as relayed,
+            running(gateway_for(ring.url, always_available=True)) as degrading,
+            ThreadPoolExecutor(3) as pool,
+        ):
+
+            def statuses(path="/readyz"):
+                return [*pool.map(lambda url: fetch(url, path).status, (usual, relayed, degrading))]
+
+            ring.kill("n3")
+            until(lambda: statuses() == [200, 200, 200])
+            ring.kill("n2")
+            until(lambda: statuses() == [503, 503, 200])
+            ring.kill("n1")
+            until(lambda: statuses() == [503, 503, 503])
+            assert statuses("/livez") == [200, 200, 200]
+            ring.start("n1")
+            ring.start("n2")
+            until(lambda: statuses() == [200, 200, 200])
+
+
+def test_the_shipped_settings_cover_the_limits_of_the_gateway():
+    def setting(name):
+        return int(re.search(rf"{name} (\d+)", nginx.SHIPPED)[1])
+
+    assert setting("proxy_read_timeout") > limits.WAIT_S_MAX + 2 * limits.WORK_S_MAX
+    assert setting("client_max_body_size") << 20 == limits.BODY_BYTES_MAX
+    assert setting("keepalive_timeout") < KEEP_ALIVE_S
+
+
+@pytest.mark.thorough
+def test_the_shipped_settings_keep_paths_etags_and_origins_despite_global_gzip(direct_url, kv):
+    settings = nginx.SHIPPED.replace("http {", "http { gzip on; gzip_types *;")
+    with nginx.proxy(direct_url, settings) as url:
+        api = Api(url, kv.name)
+        for key in ("a%2Fb", "a%2F%2Fb"):
+            api.put(f"/keys/{key}", key * 10)
+        assert (kv["a/b"], kv["a//b"]) == ("a%2Fb" * 10, "a%2F%2Fb" * 10)
+        etag = api.get("/keys/a%2Fb", accept_encoding="gzip").headers["ETag"]
+        assert api.put("/keys/a%2Fb", 1, if_match=etag, origin=url).status == 204
+        too_large = api.put("/keys/k.html", b"", content_length=str(limits.BODY_BYTES_MAX + 1))
+        assert cause(too_large) == (413, "BodyTooLarge")
+        assert too_large.headers["Content-Type"] == "application/json"
+
+
+@pytest.mark.thorough
+def test_the_shipped_settings_do_not_repeat_a_write_that_got_no_response(direct_url, kv):
+    with socket.create_server(("127.0.0.1", 0)) as failing, ThreadPoolExecutor(1) as pool:
+        failing.settimeout(60)
+        first = f"server 127.0.0.1:{failing.getsockname()[1]} max_fails=0 weight=100;"
+        settings = nginx.SHIPPED.replace("server 127.0.0.1:8098", f"{first} server 127.0.0.1:8098")
+        with nginx.proxy(direct_url, settings) as url:
+            for method, outcome in (("PUT", (504, True)), ("GET", (503, False))):
+                sent = pool.submit(Api(url, kv.name).send, method, "/keys/k", b"")
+                failing.accept()[0].close()
+                assert (sent.result().status, sent.result().json()["maybe_applied"]) == outcome
+    assert "k" not in kv
+
+
+@pytest.mark.thorough
+def test_behind_default_settings_both_safe_url_forms_work_and_a_weak_etag_is_explained(
+    direct_url, kv
+):
+    with nginx.proxy(direct_url, nginx.DEFAULTS_WITH_GZIP) as url:
+        encoded, queried = Api(url, base64url(kv.name)), Api(url, "-")
+        for number, key in enumerate(KEYS):
+            path = f"/groups/{base64url('a//..')}/keys/{base64url(key)}?path_encoding=base64url"
+            assert encoded.put(path, [number] * 20).status == 204
+        for number, key in enumerate(KEYS):
+            query = f"?bucket={kv.name}&group=a//..&key={quote(key, safe='')}"
+            assert queried.get(f"/groups/-/keys/-{query}").json() == [number] * 20
+        listed = encoded.pages(f"/groups/{base64url('a//..')}/keys?path_encoding=base64url&limit=5")
+        assert sum(map(len, listed)) == len(KEYS)
+
+        etag = encoded.get(path, accept_encoding="gzip").headers["ETag"]
+        assert encoded.get(path, if_none_match=etag).status == 304
+        refused = encoded.put(path, 1, if_match=etag)
+        assert (refused.status, "W/" in refused.json()["message"]) == (412, True)
+        assert encoded.put(path, 1, if_match=etag.removeprefix("W/")).status == 204
