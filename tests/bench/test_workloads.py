@@ -123,6 +123,62 @@ def test_fixed_arrivals_are_even_and_poisson_arrivals_are_independent() -> None:
         next(arrivals("bursts", random.Random(1), 1.0))
 
 
+def ycsb_keys(settings: str, count: int = 1_000) -> Any:
+    return ycsb.parse("w", f"recordcount={count}\n{settings}").choose(random.Random(1), 1)
+
+
+ZIPFIAN, LATEST = "requestdistribution=zipfian\n", "requestdistribution=latest\n"
+INSERTS = "insertproportion=0.05\noperationcount=1000\n"
+
+
+# The expected shares are from two million draws with YCSB's formulas in Java's arithmetic.
+@pytest.mark.parametrize(
+    ("settings", "count", "inserted", "hottest", "top_100"),
+    [
+        (ZIPFIAN, 1_000, 0, {144: 0.0385, 610: 0.0201, 213: 0.016}, 0.29),
+        (ZIPFIAN, 100_000, 0, {42439: 0.0377, 91481: 0.0189, 44356: 0.0152}, 0.208),
+        (ZIPFIAN + INSERTS, 1_000, 0, {903: 0.0424, 403: 0.0218, 802: 0.0178}, 0.304),
+        (LATEST, 1_000, 0, {999: 0.1295, 998: 0.0654, 997: 0.051}, 0.696),
+        (LATEST, 1_000, 2_000, {2999: 0.1121, 2998: 0.0565, 2993: 0.0199}, 0.544),
+    ],
+)
+def test_a_ycsb_file_has_the_hot_keys_of_ycsb(
+    settings: str, count: int, inserted: int, hottest: dict[int, float], top_100: float
+) -> None:
+    keys, draws = ycsb_keys(settings, count), 100_000
+    keys.grow(count + inserted)
+    counts = Counter(keys.next() for _ in range(draws))
+    assert {key: n / draws for key, n in counts.most_common(3)} == pytest.approx(hottest, rel=0.07)
+    assert sum(n for _, n in counts.most_common(100)) / draws == pytest.approx(top_100, abs=0.01)
+
+
+@pytest.mark.parametrize("settings", [LATEST, ZIPFIAN + INSERTS.replace("1000", "9" * 400)])
+@pytest.mark.parametrize("count", [1, 2, 3, 4])
+def test_ycsb_draws_existing_keys_including_inserted_ones(settings: str, count: int) -> None:
+    keys = ycsb_keys(settings, count)
+    for size in (count, count + 1, count + 5):
+        keys.grow(size)
+        drawn = {keys.next() for _ in range(300)}
+        assert (min(drawn) >= 0, max(drawn)) == (True, size - 1)
+
+
+def test_ycsb_rounds_the_hot_set_down() -> None:
+    keys = ycsb_keys("requestdistribution=hotspot", 19)
+    assert [keys.share(key) for key in (2, 3)] == pytest.approx([0.8 / 3, 0.2 / 16])
+
+
+def test_a_ycsb_file_has_the_defaults_of_ycsb() -> None:
+    workload = ycsb.parse("w", "recordcount=10")
+    assert dict(workload.mix) == {"read": 0.95, "update": 0.05}
+    assert (workload.chooser, workload.value_bytes, workload.scan_max) == ("uniform", 1_000, 1_000)
+
+
+def test_only_the_ycsb_workloads_use_its_distributions() -> None:
+    assert [name for name in workloads.names() if workloads.load(name).ycsb] == list("abcdef")
+    own = workloads.parse("w", GOOD + '[keys]\nchooser = "scrambled"')
+    assert isinstance(own.choose(random.Random(1), 1), Scrambled)
+
+
 # --- Workloads --------------------------------------------------------------------------------
 
 
@@ -159,6 +215,8 @@ GOOD = 'title = "t"\nabout = "a"\n[mix]\nread = 1.0\n'
         (GOOD.replace("1.0", '"all"'), "numbers from 0 to 1"),
         (GOOD + "[keys]\ncount = 0\n", "1 to 10,000,000"),
         (GOOD + '[keys]\nchooser = "zip"\n', "one of uniform"),
+        (GOOD + "[keys]\nycsb = true\ntheta = 1\n", "requires theta = 0.99"),
+        (GOOD + "[keys]\ngrowth = nan\n", "growth must be"),
         (GOOD + "[keys]\nhot = 1\n", "unknown setting 'hot'"),
         (GOOD + "[values]\nbytes = 0\n", "value size must be from 1"),
         (GOOD + "[values]\nbytes = [9, 3]\n", "largest value size must be from 9"),

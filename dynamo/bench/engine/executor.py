@@ -16,6 +16,7 @@ from dynamo.bench.engine.loops import MAYBE, OK
 from dynamo.bench.workloads.definition import KINDS, Workload
 from dynamo.bench.workloads.generators import Latest
 from dynamo.bench.workloads.values import CorruptValue, generate, identify
+from dynamo.bench.workloads.ycsb_keys import YcsbLatest, YcsbZipfian
 
 ITEMS_PER_CART = 20  # per writer, which then starts a new cart so that values stay small
 STRIDE = 1_000_000_000  # separates the key numbers that different writers insert
@@ -111,7 +112,7 @@ class Executor:
     async def _insert(self, _: int) -> None:
         key, self._next_insert = self._next_insert, self._next_insert + 1
         await self.write(key)
-        if isinstance(self._keys, Latest):
+        if isinstance(self._keys, Latest | YcsbLatest | YcsbZipfian):
             self._inserted.append(key)
             self._keys.grow(self._keys.count + 1)
 

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from dynamo.bench.workloads.generators import CHOOSERS, Chooser, chooser
+from dynamo.bench.workloads.ycsb_keys import THETA, YcsbLatest, YcsbZipfian
 
 KINDS = ("read", "update", "insert", "modify", "delete", "add", "scan")
 ADDS = ("item", "count")  # `add` appends a cart item or increments the worker's own count
@@ -42,6 +43,8 @@ class Workload:
     not_offered: str = ""  # a reason why the workload must not run
     records: tuple[bytes, ...] = field(default=(), repr=False)  # used instead of generated values
     warnings: tuple[str, ...] = ()  # input that has no effect on the benchmark
+    ycsb: bool = False  # use YCSB's version of `chooser`
+    growth: float = 0.0  # see `YcsbZipfian`
 
     def __post_init__(self) -> None:
         try:
@@ -70,6 +73,10 @@ class Workload:
             raise ValueError("theta, hot_keys and hot_ops must be numbers")
         if type(self.any_replica) is not bool:
             raise ValueError(f"any_replica must be true or false, not {self.any_replica!r}")
+        if type(self.ycsb) is not bool or (self.ycsb and self.theta != THETA):
+            raise ValueError(f"ycsb must be true or false, and true requires theta = {THETA}")
+        if type(self.growth) not in (int, float) or not self.growth >= 0:
+            raise ValueError(f"growth must be a number >= 0, not {self.growth!r}")
         if self.chooser not in CHOOSERS:
             raise ValueError(f"chooser must be one of {', '.join(CHOOSERS)}, not {self.chooser!r}")
         if self.adds not in (ADDS if "add" in self.kinds else ("",)):
@@ -98,7 +105,14 @@ class Workload:
 
     def choose(self, rng: random.Random, seed: int) -> Chooser:
         """Return a key chooser. Workers share `seed`, so they agree on the hot keys."""
-        return chooser(self.chooser, rng, self.count, self.theta, self.hot_keys, self.hot_ops, seed)
+        count, hot_keys = self.count, self.hot_keys
+        if self.ycsb and self.chooser == "scrambled":
+            return YcsbZipfian(rng, count, self.growth)
+        if self.ycsb and self.chooser == "latest":
+            return YcsbLatest(rng, count)
+        if self.ycsb and 0 <= hot_keys <= 1:
+            hot_keys = int(count * hot_keys) / count  # YCSB rounds the hot set down
+        return chooser(self.chooser, rng, count, self.theta, hot_keys, self.hot_ops, seed)
 
     def changed(self, count: int | None, size: int | None, size_max: int = 0) -> Workload:
         """Return a copy with another key count or value size, where given."""
@@ -107,7 +121,9 @@ class Workload:
 
     def describe(self) -> str:
         mix = ", ".join(f"{100 * share:.3g}% {kind}" for kind, share in self.mix if share)
-        spread = self.chooser.replace("scrambled", "scrambled zipf")
+        spread = self.chooser.replace(
+            "scrambled", "YCSB zipfian" if self.ycsb else "scrambled zipf"
+        )
         top = f" to {self.largest:,}" if self.largest > self.value_bytes else ""
         source = f"{len(self.records):,} records" if self.records else "values"
         values = "" if self.adds else f"; {source} of {self.value_bytes:,}{top} B"

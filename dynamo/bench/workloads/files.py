@@ -21,7 +21,10 @@ RECORDS_MAX, RECORDS_BYTES_MAX = 100_000, 64 << 20  # every worker keeps the sam
 _TOP = ("title", "about", "not_offered", "adds", "any_replica")
 _SECTIONS = {
     "mix": KINDS,
-    "keys": ("count", "chooser", "theta", "hot_keys", "hot_ops", "scan_min", "scan_max"),
+    "keys": (
+        *("count", "chooser", "theta", "hot_keys", "hot_ops", "ycsb", "growth"),
+        *("scan_min", "scan_max"),
+    ),
     "values": ("bytes",),
 }
 

@@ -1,7 +1,7 @@
 """Seeded key distributions and arrival times.
 
-Zipf is sampled exactly, by rejection inversion (Hörmann and Derflinger, 1996). YCSB's generator is
-an approximation, and its hashing leaves about a third of the keys unused.
+Zipf is sampled exactly, by rejection inversion (Hörmann and Derflinger, 1996). YCSB's
+distributions differ, and are in `ycsb_keys`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,6 @@ class Chooser(Protocol):
 
     def next(self) -> int:
         """Draw a key."""
-
-    def share(self, key: int) -> float:
-        """Return the exact probability of a key."""
 
 
 class Uniform:

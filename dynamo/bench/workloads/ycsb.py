@@ -78,12 +78,18 @@ def parse(name: str, text: str) -> Workload:
     weights = {kind: number(*source) for kind, source in _MIX.items()}
     fields, length = integer("fieldcount", 10), integer("fieldlength", 100)
     varies = choice("fieldlengthdistribution", ["constant", "uniform"]) == "uniform"
+    count = integer("recordcount", 1_000)
+    # YCSB reserves key numbers for twice the expected inserts. --seconds still ends the run.
+    operations, share = unused.get("operationcount", ""), min(weights["insert"], 1)
+    new_keys = int(int(operations[:18]) * share * 2) if operations.isdecimal() else 0
     return Workload(
         name,
         title=f"YCSB {name}",
         about="",
         mix=tuple((kind, w / sum(weights.values())) for kind, w in weights.items() if w),
-        count=integer("recordcount", 1_000),
+        count=count,
+        ycsb=True,
+        growth=new_keys / max(count, 1),
         chooser=_CHOOSERS[choice("requestdistribution", _CHOOSERS)],
         hot_keys=number("hotspotdatafraction", 0.2),
         hot_ops=number("hotspotopnfraction", 0.8),
