@@ -35,7 +35,14 @@ from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.encoding.codec import AUTO, CUSTOM_TAG_MIN, PICKLE, Coder
 from dynamo.client.errors import CodecError
-from dynamo.client.formatting import entry_text, key_json, key_text, value_json, value_text
+from dynamo.client.formatting import (
+    entry_text,
+    escaped_json,
+    key_json,
+    key_text,
+    value_json,
+    value_text,
+)
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
@@ -88,7 +95,7 @@ def format_line(
 ) -> bytes:
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
-    return b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
+    line = b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
         _to_json(key_json(groups.split(full).bucket)),
         _to_json(key_field(full)),
         b",".join(map(_sibling, payloads)),
@@ -96,6 +103,7 @@ def format_line(
         ends,
         b',"identical":true' if identical else b"",
     )
+    return line if line.isascii() and b"\x7f" not in line else escaped_json(line.decode()).encode()
 
 
 def key_field(full: bytes) -> object:

@@ -1,7 +1,7 @@
 """Formats keys, values and quantities as plain text or JSON, for operators' tools.
 
 Stored data may contain terminal control sequences that clear the screen, retitle the window or hide
-text. Control characters are therefore always escaped; JSON output uses JSON's own escaping.
+text. Control characters are therefore always escaped, in JSON with JSON's own escapes.
 
 A key that is not UTF-8 is entered and displayed in base64, as b64:AAH/. A text key that itself
 begins with "b64:" is written text:b64:... In a group, int:17 and time:2026-12-01T09:30Z are sort
@@ -31,9 +31,10 @@ _ESCAPES |= {
 }
 _ESCAPES |= {
     code: f"\\u{code:04x}"
-    for code in (0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A), 0xFEFF)
+    for code in (0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A), 0xFEFF)
 }
 _ESCAPES |= {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
+_CONTROL = "[" + "".join(chr(code) for code in _ESCAPES if chr(code) not in "\t\n") + "]"
 
 
 def escaped(text: str) -> str:
@@ -44,6 +45,16 @@ def escaped(text: str) -> str:
 def escaped_lines(text: str) -> str:
     """Escape terminal control characters but keep line breaks."""
     return "\n".join(map(escaped, text.splitlines()))
+
+
+def escaped_output(text: str) -> str:
+    """Escape terminal control characters, but keep the tabs and newlines that lay out output."""
+    return re.sub(_CONTROL, lambda match: escaped(match[0]), text)
+
+
+def escaped_json(text: str) -> str:
+    """Escape the control characters that JSON allows in strings. The data stays the same."""
+    return re.sub(_CONTROL, lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def key_arg(key: SortKey, grouped: bool = False) -> str:
@@ -120,7 +131,7 @@ def value_text(value: Any, limit: int = VALUE_CHARS_MAX) -> str:
     elif isinstance(value, bytes):
         text = repr(value)
     else:
-        text = escaped(json.dumps(value_json(value), ensure_ascii=False))
+        text = escaped_json(json.dumps(value_json(value), ensure_ascii=False))
     return text if len(text) <= limit else f"{text[:limit]}... ({len(text):,} characters)"
 
 

@@ -25,6 +25,7 @@ from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
 from dynamo.client.errors import QuorumUnavailable
+from dynamo.client.formatting import escaped_output
 from dynamo.client.parsing import parse_duration, parse_level, parse_sites
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Shell:
     def print(self, what: object = "") -> None:
         """Print a string or a rich renderable to stdout."""
         if isinstance(what, str):
-            sys.stdout.write(what + "\n")
+            sys.stdout.write(escaped_output(what) + "\n")
         else:
             show.draw(what)
 

@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.client.formatting import TEXT, escaped, is_encodable
+from dynamo.client.formatting import TEXT, escaped, escaped_json, escaped_output, is_encodable
 from dynamo.client.parsing import parse_key, parse_sort_key
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ STATE_STYLES = {"up": "green", "suspect": "yellow", "down": "bold red"}
 
 
 def json_line(obj: object, stream: IO[str]) -> str:
-    """Encode one line of JSON, with escapes if the stream's encoding needs them."""
+    """Encode one line of JSON, escaping control characters and what the stream cannot encode."""
     import json
 
-    text = json.dumps(obj, ensure_ascii=False)
+    text = escaped_json(json.dumps(obj, ensure_ascii=False))
     return text if is_encodable(text, stream) else json.dumps(obj)
 
 
@@ -104,7 +104,8 @@ def draw(what: object, stderr: bool = False) -> None:
 
 
 def wrapped(text: str, stream: IO[str]) -> str:
-    """`text` broken between words where it would run over the edge of a terminal."""
+    """Escape control characters, and break lines between words to fit a terminal."""
+    text = escaped_output(text)
     if not stream.isatty():
         return text
     width = max(20, shutil.get_terminal_size().columns)
