@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from dynamo.client.causality.webrequests import per_request
     from dynamo.client.deadlines import deadline
     from dynamo.client.encoding.codec import Codec
+    from dynamo.client.encoding.number_keys import number_key
     from dynamo.client.errors import (
         AccessDenied,
         BadContext,
@@ -151,6 +152,7 @@ __all__ = [
     "in_request",
     "local",
     "merge",
+    "number_key",
     "per_request",
     "request",
 ]
@@ -184,6 +186,7 @@ _MODULES = {
     "deadline": "dynamo.client.deadlines",
     "in_request": "dynamo.client.causality.callers",
     "local": "dynamo.embedded.ring",
+    "number_key": "dynamo.client.encoding.number_keys",
     "per_request": "dynamo.client.causality.webrequests",
     "request": "dynamo.client.causality.callers",
 }

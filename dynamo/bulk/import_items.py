@@ -89,7 +89,7 @@ class ItemReader:
             try:
                 if row.problem:
                     raise BadLine(row.problem, row.warning)
-                record, ttl_ms = mapper.map(row.value, self._warn)
+                record, ttl_ms = mapper.map(row.value, self._warn, row.source)
             except BadLine as error:
                 self._skips.add(error.reason, *position, error.advice)
                 continue

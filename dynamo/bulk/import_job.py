@@ -51,6 +51,7 @@ def open_import(
 ) -> Iterator[ImportJob]:
     """Open a file, or stdin for "-". `bucket` is for the records that do not name one."""
     reading = replace(reading, key=fields.key or ("key",))
+    fields = replace(fields, decimal_comma=reading.decimal_comma)
     with open_records(file, reading) as source, scratch_database() as scratch:
         _check_key_columns(source, reading.key, bool(fields.key))
         mapper = RecordMapper(bucket.encode(), fields, source.table is not None)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
+import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -13,10 +16,12 @@ from uuid import UUID
 
 from dynamo.bulk import records
 from dynamo.bulk.records import BadLine, Record
+from dynamo.client.encoding.number_keys import number_key
 from dynamo.client.formatting import key_json, value_text
 from dynamo.core.base import groups
+from dynamo.core.base.sort_keys import INTEGER_MAX, INTEGER_MIN
 from dynamo.core.cluster.ring import full_key
-from dynamo.datafiles import dialects, find_field
+from dynamo.datafiles import cells, dialects, find_field
 
 Warn = Callable[[str, str], None]  # receives a short label and advice
 TTL_S_MAX = 10**9  # a larger number is almost certainly a Unix time
@@ -26,6 +31,7 @@ _SHORT_FORM = frozenset(("key", "value", "bucket", "ttl", "expires_ms"))
 _EXPORTED = frozenset(("key", "siblings", "bucket", "context", "expires_ms", "identical"))
 _REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
 _EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
+_BAD_SORT_KEY = "an invalid group or sort key"
 _ROUNDED = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
 
 
@@ -44,6 +50,9 @@ class FieldOptions:
     dialect: str | None = None
     redis_db: int | None = None
     bucket_given: bool = False
+    numeric_sort: bool = False
+    decimal_comma: bool = False
+    expire_after: float | None = None  # seconds
 
 
 class RecordMapper:
@@ -92,8 +101,11 @@ class RecordMapper:
         wanted = self._options.redis_db
         return wanted is None or not isinstance(fields, dict) or fields.get("db", 0) == wanted
 
-    def map(self, fields: Any, warn: Warn) -> tuple[Record, int]:
-        """Return what to store and its time to live in ms, or 0. Raises BadLine."""
+    def map(self, fields: Any, warn: Warn, source: Any = None) -> tuple[Record, int]:
+        """Return what to store and its time to live in ms, or 0. Raises BadLine.
+
+        `source` is the record as it was written, as in `Row`.
+        """
         if type(fields) is not dict:
             raise BadLine("not a record", "each record must be a JSON object")
         options, converted = self._options, self.dialect != dialects.PLAIN
@@ -106,7 +118,7 @@ class RecordMapper:
                 ttl = fields.get("ttl")
             elif not self._has_expiry_option:
                 expires = self._implied_expiry(fields, warn)
-            record = self._document(fields, converted or self._tabular, warn)
+            record = self._document(fields, converted or self._tabular, warn, source)
         else:
             if self._tabular:
                 names = {find_field(fields, name): name for name in _SHORT_FORM}
@@ -116,16 +128,35 @@ class RecordMapper:
                 _check_key_cell(fields.get("key"), warn)
             record = self._key_value(fields, converted or self._tabular, warn)
             if record.plain and not options.ttl_field:
-                ttl = fields.get("ttl")
-                if not options.expires_field and (expires := self._dynamodb_ttl(fields)):
-                    ttl = None
-        if expires not in (None, "", 0, "0"):
-            record = record._replace(ends_ms=dict.fromkeys(record.payloads, _unix_ms(expires)))
+                if self.dialect != dialects.DYNAMODB:
+                    ttl = fields.get("ttl")
+                elif not options.expires_field:
+                    expires = self._dynamodb_ttl(fields, warn)
+        if expires not in (None, "", 0, "0") and (end_ms := self._end_ms(expires, warn)):
+            record = record._replace(ends_ms=dict.fromkeys(record.payloads, end_ms))
         return record, 0 if ttl is None or record.ends_ms else self._ttl_ms(ttl, warn)
+
+    def _end_ms(self, value: object, warn: Warn) -> int:
+        """Return when a record expires, or 0. One that its source would keep is never skipped."""
+        delay_ms = round((self._options.expire_after or 0) * 1000)
+        if self._tabular or self.dialect not in dialects.TTL_RULES:
+            return _unix_ms(value) + delay_ms
+        if (moment := dialects.expiry(self.dialect, value)) is not None:
+            return _unix_ms(moment) + delay_ms
+        with suppress(BadLine):
+            if (end_ms := _unix_ms(value) + delay_ms) > time.time() * 1000:
+                self._warn_of_expiry("applied because of --expires-field", value, warn)
+                return end_ms
+        self._warn_of_expiry("stored without it", value, warn)
+        return 0
+
+    def _warn_of_expiry(self, outcome: str, value: object, warn: Warn) -> None:
+        advice = f"found {value!r:.40}: {dialects.TTL_RULES[self.dialect]}"
+        warn(f"an expiry that the source ignores, {outcome}", advice)
 
     def _implied_expiry(self, fields: dict[str, Any], warn: Warn) -> object:
         """Return DynamoDB's TTL attribute, and mention other likely expiry fields."""
-        if expires := self._dynamodb_ttl(fields):
+        if expires := self._dynamodb_ttl(fields, warn):
             return expires
         if len(self._names) < NAMES_MAX and not self._names.issuperset(fields):
             for name in filter(_EXPIRY_NAME.search, fields.keys() - self._names):
@@ -134,12 +165,15 @@ class RecordMapper:
             self._names.update(fields)
         return None
 
-    def _dynamodb_ttl(self, fields: dict[str, Any]) -> int | Decimal | None:
+    def _dynamodb_ttl(self, fields: dict[str, Any], warn: Warn) -> object:
         """Return the conventional TTL attribute. An export does not name the table's own."""
         name = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
-        value: Any = fields[name] if name else None
-        is_number = type(value) is int or (type(value) is Decimal and value.is_finite())
-        return value if is_number and TTL_S_MAX < value < UNIX_S_MAX else None
+        if not name or fields[name] is None:
+            return None
+        self._names.add(name)
+        if (moment := dialects.expiry(self.dialect, fields[name])) is None:
+            self._warn_of_expiry("stored without it", fields[name], warn)
+        return moment
 
     def _converted(self, fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
         try:
@@ -179,7 +213,7 @@ class RecordMapper:
             self._unused(fields, used, "to store whole records, use --key", warn)
         return record
 
-    def _document(self, fields: dict[str, Any], typed: bool, warn: Warn) -> Record:
+    def _document(self, fields: dict[str, Any], typed: bool, warn: Warn, source: Any) -> Record:
         """Map a record whose key fields were named."""
         options = self._options
         parts = [_required(fields, name, "key") for name in self.key]
@@ -191,7 +225,7 @@ class RecordMapper:
         else:
             group = prefix + _key_bytes(_required(fields, options.group, "group"))
             sort = parts[0] if len(parts) == 1 else b":".join(map(_key_bytes, parts))
-            full = records.grouped_key(self._bucket, group, sort)
+            full = records.grouped_key(self._bucket, group, self._sort_key(sort, source))
         value: object = fields
         if options.value is not None:
             value = _required(fields, options.value, "value")
@@ -204,6 +238,30 @@ class RecordMapper:
         payload = records.encoded(value) if typed else records.packed(value)
         return Record(full, [payload], None, True, {})
 
+    def _sort_key(self, value: Any, source: Any) -> object:
+        """Apply --numeric-sort, or recommend it for a number that is not a valid sort key."""
+        if not self._options.numeric_sort:
+            is_large = type(value) is int and not INTEGER_MIN <= value <= INTEGER_MAX
+            if is_large or type(value) in (float, Decimal):
+                advice = (
+                    f"found {value!s:.60}, which is not a 64-bit integer. To sort by any number, "
+                    "use --numeric-sort. It changes the keys of integers too, so first delete "
+                    "the rows that were imported without it"
+                )
+                raise BadLine(_BAD_SORT_KEY, advice)
+            return value
+        if type(value) is float and source:  # a float may have lost digits
+            written = source if self._tabular else json.loads(source, parse_float=str)
+            if type(text := _required(written, self.key[0], "key")) is str:
+                value = text
+        try:
+            if type(value) is str:
+                kind = "float" if value.lower().endswith(("inf", "infinity")) else "decimal"
+                value = cells.convert(value, kind, self._options.decimal_comma and self._tabular)
+            return number_key(value)
+        except (TypeError, ValueError) as error:
+            raise BadLine(_BAD_SORT_KEY, f"--numeric-sort needs a number: {error}") from None
+
     def _find(self, fields: dict[str, Any], wanted: str) -> str | None:
         name = find_field(fields, wanted)
         if name is not None:
@@ -211,8 +269,14 @@ class RecordMapper:
         return name
 
     def _optional(self, fields: dict[str, Any], wanted: str | None) -> object:
-        name = wanted and self._find(fields, wanted)
-        return fields[name] if name else None
+        if not wanted:
+            return None
+        try:
+            value = _required(fields, wanted, "field")
+        except BadLine:
+            return None
+        self.unseen.discard(wanted)
+        return value
 
     def _unused(
         self, fields: dict[str, Any], used: Collection[str | None], advice: str, warn: Warn

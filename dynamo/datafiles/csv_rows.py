@@ -186,4 +186,4 @@ class CsvTable:
                 return Row(line, None, 0, f"column {name!r} is not of type {kind}", str(error))
             if kind == "auto" and typed[name] is text[name] and _COMMA_NUMBER.fullmatch(text[name]):
                 warning = "a number with separators stays text (see --decimal-comma)"
-        return Row(line, text | typed if typed else text, self._size, "", warning)
+        return Row(line, text | typed if typed else text, self._size, "", warning, text)

@@ -6,6 +6,7 @@ The converters raise one of `INVALID` for a malformed value.
 from __future__ import annotations
 
 import re
+import time
 from base64 import b64decode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -19,6 +20,12 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UUID_SUBTYPE = 4
 _OBJECT_ID = re.compile(r"ObjectId\(([0-9a-f]{24})\)")
 _BASE64_LINES = re.compile(r"([A-Za-z0-9+/]{60}\n)*[A-Za-z0-9+/=]{4,60}\n")
+# DynamoDB ignores a TTL that is older. It reads milliseconds as a time thousands of years ahead.
+_TTL_AGE_MAX_S, _TTL_TIME_MAX_S = 5 * 365 * 86_400, 10**11
+TTL_RULES = {
+    DYNAMODB: "DynamoDB needs a number of Unix seconds that is at most five years in the past",
+    MONGO: "MongoDB needs a date, or an array with a date",
+}
 _Converters = dict[str, Callable[[Any], object]]
 
 
@@ -33,6 +40,15 @@ def detect(fields: dict[str, Any]) -> str:
     if dumped - {"db", "size"} <= fields.keys() <= dumped:
         return REDIS if fields.keys() == dumped or str(fields["type"]) in _REDIS else PLAIN
     return PLAIN
+
+
+def expiry(dialect: str, value: Any) -> datetime | int | Decimal | None:
+    """Return the time in a TTL field, or None if a source in `TTL_RULES` would ignore the field."""
+    if dialect == MONGO:
+        items = value if type(value) is list else [value]
+        return min((item for item in items if isinstance(item, datetime)), default=None)
+    is_number = type(value) in (int, Decimal)
+    return value if is_number and time.time() - _TTL_AGE_MAX_S <= value < _TTL_TIME_MAX_S else None
 
 
 def _binary(text: str) -> bytes:
@@ -131,7 +147,11 @@ def _attribute(value: Any) -> object:
 
 def _number(text: str) -> int | Decimal:
     """DynamoDB numbers have up to 38 digits, which a float would round."""
-    return int(text) if _text(text).removeprefix("-").isdecimal() else Decimal(text)
+    if _text(text).removeprefix("-").isdecimal():
+        return int(text)
+    if not (number := Decimal(text)).is_finite():
+        raise ValueError(f"{text!r:.40} is not a DynamoDB number")
+    return number
 
 
 _DYNAMODB: _Converters = {
@@ -190,6 +210,8 @@ def _text_or_bytes(data: bytes) -> str | bytes:
 
 def _scores(pairs: Any) -> dict[object, float]:
     """The Ruby gem writes [member, score], and the npm package [score, member]."""
+    if any(None in _list(pair) for pair in _list(pairs)):
+        raise ValueError("a score is null, as the npm package writes it for plus or minus infinity")
     ordered = (x if isinstance(_list(x)[0], str | bytes) else x[::-1] for x in _list(pairs))
     return {member: float(score) for member, score in ordered}
 

@@ -20,14 +20,14 @@ SIBLINGS_MAX = 1_000  # that extend the limit of a line
 _EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 # The output of `aws dynamodb scan`, which wraps its array in an object.
 SCAN_OUTPUT = re.compile(
-    r'\s*\{\s*(?:"(?:Scanned)?Count"\s*:\s*\d+\s*,\s*)*"Items"\s*:\s*'
+    r'\s*\{\s*(?:"(?:(?:Scanned)?Count|ConsumedCapacity|LastEvaluatedKey|NextToken)"\s*:\s*'
+    r'(?:\d+|null|"[^"]*"|\{(?:[^{}]|\{[^{}]*+\})*+\})\s*,\s*)*"Items"\s*:\s*'
     r'(?=\[\s*(?:\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}"|\]\s*,\s*"(?:Scanned)?Count"))'
 )
 _SCAN_OUTPUT_SIZE = 1_000  # characters that are enough to recognize it
 _REDIS_LINE = re.compile(r'\{"db":\d+,"key":"')
-_REDIS_OBJECT = re.compile(
-    r'\s*\{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{\s*"type"\s*:\s*"(?:string|list|z?set|hash)"\s*,\s*"value"'
-)
+_FIRST_MEMBER = re.compile(r'\s*\{\s*"(?:[^"\\]|\\.)*"\s*:\s*(?=\{)')
+_REDIS_ENTRY = re.compile(r'\{\s*"type"\s*:\s*"(?:string|list|z?set|hash)"\s*,\s*"value"')
 _BLANK = f" \t\r\n\f\v\x1a{BOM}"
 _TOKEN = re.compile(f"[^{_BLANK}]")
 _decode = msgspec.json.Decoder().decode
@@ -38,7 +38,7 @@ _delimit = json.JSONDecoder(parse_int=len, parse_float=len, strict=False).raw_de
 
 def _row(source: TextSource, line: int, text: str) -> Row:
     try:
-        return Row(line, _decode(text), len(text))
+        return Row(line, _decode(text), len(text), source=text)
     except msgspec.ValidationError as error:
         return Row(line, None, 0, "a value that cannot be stored", str(error))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
@@ -121,7 +121,13 @@ def _is_truncated(text: str) -> bool:
 
 def is_redis_object(head: str) -> bool:
     """Whether a file is one object of Redis entries, as the npm package redis-dump writes."""
-    if not _REDIS_OBJECT.match(head):
+    if not (member := _FIRST_MEMBER.match(head)):
+        return False
+    try:
+        in_order = _REDIS_ENTRY.match(head, member.end())  # then it may be longer than `head`
+        if not in_order and not dialects.is_redis_entry(_delimit(head, member.end())[0]):
+            return False
+    except (ValueError, RecursionError):
         return False
     try:
         return all(map(dialects.is_redis_entry, _decode(head).values()))
@@ -156,7 +162,8 @@ class JsonDocument:
                 self._advance(wrapper.end())
                 yield from self._sequence(self._record, "array", "]")
                 # Parse the rest of the wrapper, which holds statistics and the next cursor.
-                self._text, self._at = '{"Items":0' + self._text[self._at :], 0
+                start = " ".join(wrapper[0].split())  # its lines are already counted
+                self._text, self._at = start + "0" + self._text[self._at :], 0
                 rest = self._record().value or {}
                 self.has_more_pages = bool(rest.get("NextToken") or rest.get("LastEvaluatedKey"))
             elif token == "[":

@@ -8,14 +8,21 @@ import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import IO
 
-from dynamo.datafiles.csv_rows import CsvTable
+from dynamo.datafiles.csv_rows import DELIMITERS, CsvTable
 from dynamo.datafiles.json_rows import SCAN_OUTPUT, JsonDocument, is_redis_object, line_rows
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
 from dynamo.datafiles.source import TextSource
 
 SAMPLE_LINES = 20
+_STARTS_AS_JSON = re.compile(r'\{\s*(["}]|$)|\[\s*([{\["\]]|$)')
+_CELL_END = rf"(?=[{DELIMITERS}\r\n]|\Z)"
+# A line, or several if a quoted cell has line breaks. The sample may end within such a cell.
+_CSV_RECORD = re.compile(
+    rf'(?:(?<![^{DELIMITERS}\r\n]) *+"(?:[^"]++|"")*+(?:" *{_CELL_END}|\Z)|[^\r\n])++'
+)
 
 
 class Records:
@@ -28,7 +35,7 @@ class Records:
         source = self._source = TextSource(stream, options.encoding)
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
         redis = options.key in ((), ("key",)) and is_redis_object(source.head)
-        self.format = options.format or ("json" if redis else _detect(source.head, name))
+        self.format = options.format or ("json" if redis else _detect(source.head, name, options))
         self.is_empty = not source.head.strip()
         self.table: CsvTable | None = None
         self._rows: Iterable[Row]
@@ -79,11 +86,14 @@ def open_records(
             yield Records(stream, options or ReadOptions(), os.fspath(file))
 
 
-def _detect(head: str, name: str) -> str:
+def _detect(head: str, name: str, options: ReadOptions) -> str:
     """Return the format. JSON Lines is recognised even if its first lines are invalid."""
     head = head.strip()
-    lines = [line.strip() for line in re.split(r"[\r\n]+", head, maxsplit=SAMPLE_LINES)]
+    records = re.finditer(r"[^\r\n]+" if _STARTS_AS_JSON.match(head) else _CSV_RECORD, head)
+    lines = [record[0].strip() for record in islice(records, SAMPLE_LINES)] or [""]
     first, end = lines[0], _json_end(head)
+    if head and _is_table(lines, end, name, options):
+        return "csv"
     objects = any(line.startswith("{") and _json_end(line) == len(line) for line in lines)
     if SCAN_OUTPUT.match(head):
         return "json"
@@ -95,6 +105,18 @@ def _detect(head: str, name: str) -> str:
     if not head or objects or re.search(r"\.(nd)?jsonl?(\.gz)?$", name, re.IGNORECASE):
         return "jsonl"
     return "csv"
+
+
+def _is_table(lines: list[str], json_end: int, name: str, options: ReadOptions) -> bool:
+    """Whether a file's name, options or header show that it is CSV, whatever its cells contain."""
+    declared = bool(options.columns or re.search(r"\.[ct]sv(\.gz)?$", name, re.IGNORECASE))
+    if _STARTS_AS_JSON.match(lines[0]):
+        return declared and 0 < json_end < len(lines[0]) and lines[0][json_end] in DELIMITERS
+    separator = f"[{re.escape(options.delimiter or DELIMITERS)}]"
+    rows = (re.split(separator, line) for line in lines if not _STARTS_AS_JSON.match(line))
+    names = ({cell.strip(' "').casefold() for cell in row} for row in rows)
+    keys = {key.casefold() for key in options.key}
+    return declared or any(keys and keys <= each for each in names)
 
 
 def _json_end(text: str) -> int:

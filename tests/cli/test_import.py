@@ -179,6 +179,7 @@ def test_likely_mistakes_are_reported(load, data, options, warning):
     ("data", "cause"),
     [
         ("*1\r\n$4\r\nPING\r\n", "Redis commands"),
+        ('{"z":{"type":"zset","value":[[null,"a"]]}}', "plus or minus infinity"),
         ("$ion_1_0 {a:1}", "Amazon Ion"),
         ('{"key":"é","value":NaN}', "no NaN or Infinity"),
         ('{"key":"a","value":-Infinity}', "no NaN or Infinity"),

@@ -184,6 +184,16 @@ def test_the_npm_package_redis_dump_is_recognized(kv, sample):
     assert "redis-dump --json" in sample("redis-dump-npm.txt", code=exits.FAILED)
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(
+    ("name", "options"), [("redis-dump-npm.json", ""), ("dynamodb-page.json", "--key pk")]
+)
+def test_the_order_of_fields_does_not_matter(load, name, options, reverse):
+    text = (SAMPLES / name).read_text("utf-8")
+    reordered = json.loads(text, object_pairs_hook=lambda x: dict(sorted(x, reverse=reverse)))
+    assert load(json.dumps(reordered), options) == load(json.dumps(json.loads(text)), options)
+
+
 def test_a_record_that_starts_like_a_redis_dump_stays_a_record(kv, load):
     entry = {"type": "string", "value": "x"}
     load([{"value": entry, "key": "a"}])

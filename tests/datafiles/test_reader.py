@@ -98,6 +98,37 @@ def test_json_lines_survive_an_invalid_first_line(first):
     assert values(first + '\n{"a":1}\n{"a":2}\n')[1:] == [{"a": 1}, {"a": 2}]
 
 
+@pytest.mark.parametrize("cell", ["f()\r\n{}\r\n", '"\n{}\n"', "x\n{}\n" * 60_000], ids=len)
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_json_in_a_quoted_cell_does_not_make_a_file_json(cell, delimiter):
+    out = io.StringIO()
+    csv.writer(out, delimiter=delimiter).writerows([("id", "v"), ("1", cell)])
+    assert values(out.getvalue()) == [{"id": "1", "v": cell}]
+
+
+@pytest.mark.parametrize(
+    ("data", "name", "options", "expected"),
+    [
+        ("a\n{}\n", "f.CSV", {}, [{"a": "{}"}]),
+        ("a\n{}\n", "", {"key": ("A",)}, [{"a": "{}"}]),
+        ("{a},b\n1,2\n", "", {"key": ("b",)}, [{"{a}": "1", "b": "2"}]),
+        ("[2024]\na,b\n1,2\n", "", {"key": ("a",)}, [{"a": "1", "b": "2"}]),
+        ("{draft}\na,b\n1,2\n", "f.csv.gz", {}, [{"a": "1", "b": "2"}]),
+        ("{}\t1\n", "", {"columns": ("a", "b")}, [{"a": "{}", "b": "1"}]),
+        ('{"a":["x","a","y"]}\n', "f.csv", {"key": ("a",)}, [{"a": ["x", "a", "y"]}]),
+        ('[\n{"a":1}]', "f.csv", {}, [{"a": 1}]),
+        ('"cut\n{"a":["x","a","y"]}\n', "", {"key": ("a",)}, [None, {"a": ["x", "a", "y"]}]),
+    ],
+)
+def test_the_name_and_the_key_decide_between_csv_and_json(data, name, options, expected):
+    records = Records(io.BytesIO(data.encode()), ReadOptions(**options), name)
+    assert [row.value for row in records] == expected
+
+
+def test_postgresql_booleans_are_read():
+    assert values("a,b\nt,f\n", types={"*": "bool"}) == [{"a": True, "b": False}]
+
+
 def test_cells_are_typed_only_on_request():
     data = "id;zip;n;x;on;day;price;gap\n1;007;-5;1,5;TRUE;2024-02-29;9,90;\n"
     types = {"*": "auto", "DAY": "date", "price": "decimal"}
@@ -143,7 +174,7 @@ def test_an_array_may_be_split_anywhere(items):
         assert values(json.dumps(items), format="json") == items
 
 
-@given(st.lists(st.text(',;\t|"\n x'), min_size=1), st.sampled_from(",;\t|"))
+@given(st.lists(st.text(',;\t|"\n x{}'), min_size=1), st.sampled_from(",;\t|"))
 def test_cell_contents_do_not_mislead_the_detection(cells, delimiter):
     out = io.StringIO()
     csv.writer(out, delimiter=delimiter).writerows([("id", "v"), *(("k", x) for x in cells)])

@@ -53,6 +53,7 @@ CALLS = (
     "request",
     "in_request",
     "per_request",
+    "number_key",
 )
 OBJECT = re.compile(r"=<[^>]*>")  # sentinel defaults, shown as "..."
 ENDS = re.compile(r"\n{3,}")

@@ -14,11 +14,11 @@ from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
 from dynamo.bulk.import_job import READ_STEP, ImportJob, open_import
-from dynamo.bulk.mapping import FieldOptions
+from dynamo.bulk.mapping import TTL_S_MAX, FieldOptions
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
-from dynamo.cli.common.shared import Shell, command, repeat_command
+from dynamo.cli.common.shared import DURATION, Shell, command, repeat_command
 from dynamo.client.api.raw import LenientCoder
 from dynamo.client.formatting import (
     duration_text,
@@ -65,10 +65,22 @@ PREVIEWED = 5
 )
 @click.option("--key-prefix", metavar="TEXT", help="Put TEXT before every key.")
 @click.option("--group", metavar="FIELD", help="Group records by this field, sorted by --key.")
+@click.option(
+    "--numeric-sort",
+    is_flag=True,
+    help="With --group, sort by any number, including fractions. The keys are those of "
+    "dynamo.number_key.",
+)
 @click.option("--value", metavar="FIELD", help="Store this field instead of the whole record.")
 @click.option("--omit", multiple=True, metavar="FIELD", help="Leave out a field. Can be repeated.")
 @click.option("--ttl-field", metavar="FIELD", help="Field with the seconds until the key expires.")
 @click.option("--expires-field", metavar="FIELD", help="Field with the time when the key expires.")
+@click.option(
+    "--expire-after",
+    type=DURATION,
+    metavar="TIME",
+    help="Add TIME to --expires-field, as MongoDB's expireAfterSeconds does.",
+)
 @click.option("--literal", is_flag=True, help='Do not decode {"raw": ...} and {"b64": ...} values.')
 @click.option(
     "--dialect",
@@ -104,6 +116,10 @@ def import_(
     options = FieldOptions(key_prefix=key_prefix or "", bucket_given=bucket is not None, **fields)
     if options.ttl_field and options.expires_field:
         raise click.UsageError("--ttl-field cannot be used with --expires-field")
+    if options.expire_after and (not options.expires_field or options.expire_after > TTL_S_MAX):
+        raise click.UsageError(f"--expire-after needs --expires-field, and at most {TTL_S_MAX:,} s")
+    if options.numeric_sort and (options.group is None or len(options.key) > 1):
+        raise click.UsageError("--numeric-sort needs --group and a single --key")
     if not options.key_prefix.isprintable():
         raise click.UsageError("--key-prefix must be printable text")
     if not dry_run:
