@@ -9,7 +9,6 @@ retries for a limited time.
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
+from dynamo.fsync import sync_descriptor
 from dynamo.storage.synced import sync
 
 CALL_S, CALL_TRIES = 5.0, 6
@@ -153,7 +153,7 @@ class ExportFile:
         """Sync the completed file, then rename it."""
         assert self._file is not None, "opened before it is finished"
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_descriptor(self._file.fileno())
         self._file.close()
         self.partial.replace(self.path)
         self._info.unlink(missing_ok=True)

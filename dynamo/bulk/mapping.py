@@ -31,7 +31,6 @@ _SHORT_FORM = frozenset(("key", "value", "bucket", "ttl", "expires_ms"))
 _EXPORTED = frozenset(("key", "siblings", "bucket", "context", "expires_ms", "identical"))
 _REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
 _EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
-_BAD_SORT_KEY = "an invalid group or sort key"
 _ROUNDED = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
 
 
@@ -244,23 +243,22 @@ class RecordMapper:
             is_large = type(value) is int and not INTEGER_MIN <= value <= INTEGER_MAX
             if is_large or type(value) in (float, Decimal):
                 advice = (
-                    f"found {value!s:.60}, which is not a 64-bit integer. To sort by any number, "
-                    "use --numeric-sort. It changes the keys of integers too, so first delete "
-                    "the rows that were imported without it"
+                    f"found {value!s:.60}, which is not a 64-bit integer. The option changes the "
+                    "keys of integers too, so first delete the rows that were imported without it"
                 )
-                raise BadLine(_BAD_SORT_KEY, advice)
+                raise BadLine("a sort key that needs --numeric-sort", advice)
             return value
-        if type(value) is float and source:  # a float may have lost digits
-            written = source if self._tabular else json.loads(source, parse_float=str)
-            if type(text := _required(written, self.key[0], "key")) is str:
-                value = text
         try:
+            if type(value) is float and source:  # a float may have lost digits
+                written = source if self._tabular else json.loads(source, parse_float=str)
+                if type(text := _required(written, self.key[0], "key")) is str:
+                    value = text
             if type(value) is str:
                 kind = "float" if value.lower().endswith(("inf", "infinity")) else "decimal"
                 value = cells.convert(value, kind, self._options.decimal_comma and self._tabular)
             return number_key(value)
-        except (TypeError, ValueError) as error:
-            raise BadLine(_BAD_SORT_KEY, f"--numeric-sort needs a number: {error}") from None
+        except (TypeError, ValueError, RecursionError) as error:
+            raise BadLine("a sort key that is not a number", str(error)) from None
 
     def _find(self, fields: dict[str, Any], wanted: str) -> str | None:
         name = find_field(fields, wanted)

@@ -21,7 +21,7 @@ _EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 # The output of `aws dynamodb scan`, which wraps its array in an object.
 SCAN_OUTPUT = re.compile(
     r'\s*\{\s*(?:"(?:(?:Scanned)?Count|ConsumedCapacity|LastEvaluatedKey|NextToken)"\s*:\s*'
-    r'(?:\d+|null|"[^"]*"|\{(?:[^{}]|\{[^{}]*+\})*+\})\s*,\s*)*"Items"\s*:\s*'
+    r'(?:\d+|null|"[^"]*"|\{(?:[^{}]|\{[^{}]*\})*\})\s*,\s*)*"Items"\s*:\s*'
     r'(?=\[\s*(?:\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}"|\]\s*,\s*"(?:Scanned)?Count"))'
 )
 _SCAN_OUTPUT_SIZE = 1_000  # characters that are enough to recognize it

@@ -18,11 +18,9 @@ from dynamo.datafiles.source import TextSource
 
 SAMPLE_LINES = 20
 _STARTS_AS_JSON = re.compile(r'\{\s*(["}]|$)|\[\s*([{\["\]]|$)')
-_CELL_END = rf"(?=[{DELIMITERS}\r\n]|\Z)"
-# A line, or several if a quoted cell has line breaks. The sample may end within such a cell.
-_CSV_RECORD = re.compile(
-    rf'(?:(?<![^{DELIMITERS}\r\n]) *+"(?:[^"]++|"")*+(?:" *{_CELL_END}|\Z)|[^\r\n])++'
-)
+_IN_CELL = rf"[^{DELIMITERS}\r\n]"
+_QUOTED_CELL = rf'(?<!{_IN_CELL}) *"(?>(?:[^"]+|"")*)(?:" *(?!{_IN_CELL})|\Z)'  # or its start
+_CSV_RECORD = re.compile(rf'(?:{_QUOTED_CELL}|[^\r\n" ]+|[^\r\n])+')
 
 
 class Records:

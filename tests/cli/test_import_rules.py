@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from decimal import Decimal
 
@@ -46,7 +47,10 @@ def test_numeric_sort_keeps_every_row_in_order(kv, load, header, line, options):
 
 @pytest.mark.parametrize("at", [1.5, 2**64, {"$numberDecimal": "1.5"}])
 def test_a_number_that_cannot_be_a_sort_key_names_the_option(load, at):
-    assert "--numeric-sort" in load([{"_id": "a", "at": at}], "--group _id --key at", exits.FAILED)
+    lines = [{"_id": "a", "at": at}]
+    assert "--numeric-sort" in load(lines, "--group _id --key at", exits.FAILED)
+    report = json.loads(load(lines, "--group _id --key at --json", exits.FAILED))
+    assert "--numeric-sort" in next(iter(report["skipped"]))
 
 
 def test_numeric_sort_rejects_other_values(kv, load):

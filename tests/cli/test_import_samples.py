@@ -191,7 +191,8 @@ def test_the_npm_package_redis_dump_is_recognized(kv, sample):
 def test_the_order_of_fields_does_not_matter(load, name, options, reverse):
     text = (SAMPLES / name).read_text("utf-8")
     reordered = json.loads(text, object_pairs_hook=lambda x: dict(sorted(x, reverse=reverse)))
-    assert load(json.dumps(reordered), options) == load(json.dumps(json.loads(text)), options)
+    expected = load(json.dumps(json.loads(text)), f"{options} -b original{reverse}")
+    assert load(json.dumps(reordered), options) == expected
 
 
 def test_a_record_that_starts_like_a_redis_dump_stays_a_record(kv, load):
