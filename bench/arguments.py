@@ -156,6 +156,7 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add = command("scale", "measure cost by ring size and data size", scale.Config, common)
     add("--nodes", listed(number(1, 24)), "ring sizes, each measured with the first key count")
     add("--keys", listed(KEYS), "key counts, each measured with the first ring size")
+    add("--engines", listed(str), "storage engines, measured in turn: auto, rocksdb or sqlite")
 
     about = "measure CPU time, rebuild time and the risk of data loss by scatter width"
     add = command("scatter", about, scatter.Config, f"--durability --size --in-flight {OUTPUT}")

@@ -1,4 +1,4 @@
-"""`scale`: CPU, throughput, memory and restart time, by ring size and by data size.
+"""`scale`: CPU, throughput, memory and restart time, by ring size, data size and engine.
 
 Each ring has production defaults and is filled directly. Gets are uniform over the loaded keys,
 and puts add new keys. The nodes share this machine's cores, so compare ring sizes by CPU time.
@@ -24,12 +24,14 @@ from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
 from dynamo.bench.workloads.values import CorruptValue
 from dynamo.embedded.ring import Ring
+from dynamo.storage.engines import engine_of
 
 
 @dataclass(frozen=True)
 class Config:
     nodes: tuple[int, ...] = (3, 6, 12)
     keys: tuple[int, ...] = (100_000, 1_000_000)
+    engines: tuple[str, ...] = ("auto",)
     durability: str = "fsync"
     in_flight: int = 64
     size: int = 100
@@ -43,14 +45,14 @@ def run(config: Config, progress: Progress) -> Json:
     shapes = [(nodes, config.keys[0]) for nodes in config.nodes]
     shapes += [(config.nodes[0], keys) for keys in config.keys[1:]]
     about = "{durability}, {in_flight} in flight, {size} B; medians of {repeats} x {seconds:g} s"
-    rings = [_measure(config, nodes, keys, progress) for nodes, keys in shapes]
+    rings = [_measure(config, *shape, x, progress) for shape in shapes for x in config.engines]
     return document("scale", config, about=about.format(**vars(config)), rings=rings)
 
 
-def _measure(config: Config, nodes: int, keys: int, progress: Progress) -> Json:
+def _measure(config: Config, nodes: int, keys: int, engine: str, progress: Progress) -> Json:
     label = f"{nodes} nodes, {keys:,} keys"
     progress(f"{label}: Starting", 0.0)
-    with dynamo.local(nodes=nodes, durability=config.durability, **PRODUCTION) as ring:
+    with dynamo.local(nodes, durability=config.durability, engine=engine, **PRODUCTION) as ring:
         bulk.fill(ring, keys, config.size, progress)
         progress(f"{label}: Building Merkle trees", 0.3)
         bulk.start_all(ring)
@@ -58,6 +60,8 @@ def _measure(config: Config, nodes: int, keys: int, progress: Progress) -> Json:
         progress(f"{label}: Measuring", 0.6)
         measured = run_interruptible(_throughput(ring, config, keys))
         measured |= {"nodes": nodes, "keys": keys, "memory_mb": max(memory_mb(pids_of(ring)))}
+        data = ring.path / ring.nodes[0] / "data"
+        measured |= {"engine": engine_of(data)}
         progress(f"{label}: Restarting a node", 0.9)
         # The crash comes first, while the write-ahead log still holds the puts.
         for name, halt in (("crash_restart_s", ring.kill), ("restart_s", ring.stop)):
@@ -90,9 +94,9 @@ async def _throughput(ring: Ring, config: Config, keys: int) -> Json:
 
 
 def report(result: Json) -> Report:
-    names = ["nodes", "keys", "CPU µs/put", "CPU µs/get", "puts/s", "gets/s", "memory MB"]
+    names = ["engine", "nodes", "keys", "CPU µs/put", "CPU µs/get", "puts/s", "gets/s", "memory MB"]
     rows = [
-        [f"{ring['nodes']}", f"{ring['keys']:,}"]
+        [ring.get("engine", "rocksdb"), f"{ring['nodes']}", f"{ring['keys']:,}"]
         + [digits(ring[op][name]) for name in ("cpu_us_nodes", "ops_s") for op in ("put", "get")]
         + [digits(ring[name]) for name in ("memory_mb", "restart_s", "crash_restart_s")]
         for ring in result["rings"]

@@ -38,6 +38,12 @@ def main(argv: list[str] | None = None) -> int:
         help="comma-separated names from `list`; with several mixes, runs alternate between them",
     )
     run.add_argument(
+        "--engine",
+        choices=("mixed", "rocksdb", "sqlite"),
+        default="mixed",
+        help="storage engine of the nodes (default: SQLite on the even-numbered ones)",
+    )
+    run.add_argument(
         "--runs", type=int, help="number of runs, with seeds S, S.1, ... (default: one per mix)"
     )
     run.add_argument(
@@ -67,7 +73,7 @@ def _run(options: argparse.Namespace) -> int:
     try:
         for number, mix in zip(range(runs), itertools.cycle(options.mix), strict=False):
             seed = options.seed if not number else f"{options.seed}.{number}"
-            results.append(_one(Plan(mix, seed, options.minutes), options.keep))
+            results.append(_one(Plan(mix, seed, options.minutes, options.engine), options.keep))
     finally:
         if runs > 1:
             print("", *summary(results, runs), sep="\n", flush=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import dynamo
+from dynamo.storage.engines import SQLITE, engine_of
 from tests.nemesis.history import Loss, now_us
 from tests.nemesis.machines import Machines
 
@@ -351,7 +352,7 @@ class ZeroPages(Wipe):
 
 
 class FlipBits(Fault):
-    """flip single bits in the tables, logs and manifests of all nodes; no data may be lost"""
+    """flip single bits in the tables, logs and manifests of RocksDB nodes; no data is lost"""
 
     kind = "disk faults"
     every_s = 3.0
@@ -359,6 +360,8 @@ class FlipBits(Fault):
     def begin(self) -> str:
         hit = []
         for name in self.machines.nodes:
+            if engine_of(self.machines.data(name)) == SQLITE:
+                continue  # it detects a flipped bit, but cannot correct it
             files = rows_of(self.machines.data(name))
             files = [file for file in files if (name, file.name) not in self.machines.flipped]
             if files:  # one per file: two flips in a block cannot be corrected
@@ -405,9 +408,12 @@ class Canary(Wipe):
         return f"wipe the disks of {', '.join(lost)}"
 
 
+ROW_SUFFIXES = (".sst", ".log", ".sqlite", ".sqlite-wal")
+
+
 def damage(data: Path, rng: random.Random) -> None:
     """Flip a bit, zero a page or truncate the end of one table or log."""
-    files = [path for path in sorted(data.iterdir()) if path.suffix in (".sst", ".log")]
+    files = [path for path in sorted(data.iterdir()) if path.suffix in ROW_SUFFIXES]
     chosen = rng.choice([path for path in files if path.stat().st_size] or files)
     content = bytearray(chosen.read_bytes())
     at = rng.randrange(max(1, len(content)))
@@ -423,10 +429,10 @@ def damage(data: Path, rng: random.Random) -> None:
 
 def rows_of(data: Path) -> list[Path]:
     """Return the non-empty tables, logs and manifests of a store."""
-    files = []
+    files, is_sqlite = [], engine_of(data) == SQLITE
     for file in sorted(data.glob("*")):
         with suppress(FileNotFoundError):  # a running node may delete the file
-            if file.name.startswith("MANIFEST-") or file.suffix in (".sst", ".log"):
+            if (file.name.startswith("MANIFEST-") and not is_sqlite) or file.suffix in ROW_SUFFIXES:
                 files += [file] * (file.stat().st_size > 0)
     return files
 

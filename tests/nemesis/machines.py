@@ -74,7 +74,9 @@ class Proxies:
 class Machines(Ring):
     """Nodes n1, n2, ..., and the operations that faults apply to them."""
 
-    def __init__(self, nodes: int, path: Path, **options: Any) -> None:
+    def __init__(self, nodes: int, path: Path, engine: str = "mixed", **options: Any) -> None:
+        """With `engine` "mixed", the even-numbered nodes use SQLite."""
+        self._engine = engine
         super().__init__(nodes, path, "fsync", options)
         self._proxies = Proxies()
         self._impaired: dict[object, dict[Way, LinkCondition]] = {}  # keyed by the fault
@@ -107,6 +109,12 @@ class Machines(Ring):
         (self.path / entry.name).mkdir(exist_ok=True)
         self.shim(entry.name)
         return made
+
+    def _config_of(self, name: str) -> dict[str, Any]:
+        sections = super()._config_of(name)
+        mixed = "auto" if int(name[1:]) % 2 else "sqlite"
+        sections["node"]["engine"] = mixed if self._engine == "mixed" else self._engine
+        return sections
 
     def _await_ready(self, names: list[str]) -> None:
         if self.calm:
@@ -142,6 +150,8 @@ class Machines(Ring):
     def mark_corrupt(self, name: str) -> None:
         """Note that a node's files are corrupt. It may exit until it has scrubbed all rows."""
         self.unread[name] = (self._process(name).pid, 0)
+        for quarantined in self.data(name).glob("damaged/sqlite-*"):  # as an operator would
+            shutil.rmtree(quarantined)
 
     def continue_scrub(self) -> list[str]:
         """Have nodes with corrupt files scrub all rows. Return those that have not finished."""

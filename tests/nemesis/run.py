@@ -44,12 +44,13 @@ class Plan(NamedTuple):
     mix: str
     seed: str
     minutes: float
+    engine: str = "mixed"
 
     @property
     def command(self) -> str:
         return (
             f"python -m tests.nemesis run --minutes {self.minutes:g} --seed {self.seed} "
-            f"--mix {self.mix}"
+            f"--mix {self.mix} --engine {self.engine}"
         )
 
 
@@ -67,7 +68,7 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
         if not shim:
             say("no C compiler: skipping the freeze, clock, sync, stall and full faults")
         nemesis = NemesisRun(plan, directory, say)
-        with Machines(NODES, directory / "ring") as machines:
+        with Machines(NODES, directory / "ring", plan.engine) as machines:
             nemesis.run_faults(machines, events)
             nemesis.settle(machines)
             nemesis.read(machines)

@@ -200,7 +200,7 @@ def run(minutes: float, mix: str, code: int = 0) -> str:
 
 
 @pytest.mark.net
-def test_kills_and_partitions_lose_no_write() -> None:
+def test_kills_and_partitions_lose_no_write_in_a_ring_of_mixed_engines() -> None:
     said = run(0.1, "kill,partition")
     assert "VALID" in said
     assert "kill -9" in said

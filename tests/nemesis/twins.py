@@ -78,7 +78,7 @@ def apart(events: list[Event]) -> list[Event]:
 
 def machines(directory: Path, side: str) -> Machines:
     (directory / side).mkdir(exist_ok=True)
-    return Machines(NODES, directory / side / "ring")
+    return Machines(NODES, directory / side / "ring", "auto")
 
 
 def make_staging(directory: Path, saved: Path) -> None:

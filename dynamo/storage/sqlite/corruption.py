@@ -18,6 +18,7 @@ CHECK_MARKER = "verify"  # file that makes the next start check the whole databa
 VERIFIED_BYTES_MAX = 32 << 20  # a database of up to this size is checked in full at every start
 QUARANTINED_MAX = 3  # databases; beyond that, the disk is failing and needs an operator
 
+_WRITE_VERSION_AT = 18  # in the header of the database
 # The counter is last: as long as it is present, a missing database is reported as corrupt.
 _FILES = (SQLITE_FILE, database.LOG_FILE, f"{SQLITE_FILE}-shm", LOSSES_FILE, database.COUNTER_FILE)
 
@@ -33,6 +34,10 @@ def check_directory(path: Path) -> None:
         if synced:
             raise database.Corrupt(f"{SQLITE_FILE} is missing or empty")
         return
+    with file.open("rb") as opened:
+        # SQLite would open the database read-only, and report that as a permission error.
+        if opened.read(_WRITE_VERSION_AT + 1)[_WRITE_VERSION_AT:] > b"\2":
+            raise database.Corrupt("its header is invalid")
     if is_requested := marker.exists():
         log.warning("checking the whole store for corruption", extra={"data": {"mib": size >> 20}})
     with closing(database.open_read_only(path)) as connection:

@@ -29,10 +29,16 @@ def _detour(connect, source):
 
 def _shrink_caches():
     """Make nodes write tables and read them from disk, as they do with more data."""
-    from dynamo.storage import database
+    from dynamo.storage.engines import has_rocksdb
+    from dynamo.storage.sqlite import corruption, store
 
-    database.MEMTABLE_BYTES = 256 << 10
-    database.BLOCK_CACHE_BYTES = 64 << 10
+    store.LOG_BYTES = store.database.CACHE_BYTES = 256 << 10
+    corruption.VERIFIED_BYTES_MAX = 512 << 10
+    if has_rocksdb():
+        from dynamo.storage import database
+
+        database.MEMTABLE_BYTES = 256 << 10
+        database.BLOCK_CACHE_BYTES = 64 << 10
 
 
 if source := _source():
