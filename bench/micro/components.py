@@ -33,8 +33,8 @@ from dynamo.core.cluster import planner, ring
 from dynamo.core.node import ClusterIdentity, Node
 from dynamo.core.values import context, dvv
 from dynamo.core.values.records import encode_record, intact
+from dynamo.storage import Store, open_store
 from dynamo.storage.memory import MemoryStore
-from dynamo.storage.rocks import RocksStore
 from dynamo.testing import FakeClient
 
 BATCH = 64  # requests per step of a busy node
@@ -213,11 +213,11 @@ def _frame_cases() -> list[Case]:
 
 
 class Commits:
-    """Commits batches of 1 KB records to a temporary RocksDB, which is opened on first use."""
+    """Commits batches of 1 KB records to a temporary store, which is opened on first use."""
 
     def __init__(self, durability: str) -> None:
         self._durability = durability
-        self._store: RocksStore | None = None
+        self._store: Store | None = None
         self._next = 0
 
     def __call__(self, batch: int) -> None:
@@ -227,14 +227,14 @@ class Commits:
             store.put(OBJECTS, b"%018d" % self._next, b"v" * 1024)
         store.commit()
 
-    def _opened(self) -> RocksStore:
+    def _opened(self) -> Store:
         folder = tempfile.mkdtemp(prefix="bench-commit-")
-        self._store = RocksStore(Path(folder) / "data", self._durability, "bench", "n1")
+        self._store = open_store(Path(folder) / "data", self._durability, "bench", "n1")
         weakref.finalize(self, _remove, self._store, folder)
         return self._store
 
 
-def _remove(store: RocksStore, folder: str) -> None:
+def _remove(store: Store, folder: str) -> None:
     store.close()
     shutil.rmtree(folder, ignore_errors=True)
 
@@ -242,7 +242,7 @@ def _remove(store: RocksStore, folder: str) -> None:
 def _commit_cases() -> list[Case]:
     synced = Commits("fsync")
     return [
-        (f"commit: 1 KB records to RocksDB, synced, {batch} at once", batch, partial(synced, batch))
+        (f"commit: 1 KB records to disk, synced, {batch} at once", batch, partial(synced, batch))
         for batch in COMMITS
     ]
 

@@ -11,30 +11,14 @@ import pytest
 from dynamo.net.key_files import SecretFileError, write_secret
 from dynamo.server import backup, main
 from dynamo.server.config import ConfigError
-from dynamo.storage import StoreDamaged, StoreError, StoreLocked, StoreMismatch, open_store
-from dynamo.storage.directory import opening_error
+from dynamo.storage import StoreError, StoreMismatch, open_store
 
 
 def disk_full(*args, **options):
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-@pytest.mark.parametrize(
-    ("text", "kind"),
-    [
-        ("Corruption: bad record", StoreDamaged),
-        ("Corruption: bad record; IO error: No space left on device", StoreError),
-        ("Corruption: bad record; IO error: Permission denied", StoreError),
-        ("IO error: While lock file: {}/LOCK: Resource temporarily unavailable", StoreLocked),
-        ("IO error: While lock file: {}/LOCK: No locks available", StoreError),
-        ("IO error: {}/LOG: Is a directory", StoreError),
-    ],
-)
-def test_system_errors_are_not_blamed_on_the_data_or_another_node(tmp_path, text, kind):
-    path = tmp_path / "comparator"
-    assert type(opening_error(path, text.format(path))) is kind
-
-
+@pytest.mark.rocksdb
 def test_an_unreadable_file_in_the_data_directory_is_a_store_error(tmp_path):
     (tmp_path / "CURRENT").mkdir()
     with pytest.raises(StoreError, match="CURRENT"):

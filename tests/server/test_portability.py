@@ -21,6 +21,7 @@ from dynamo.cli.common import exits
 from dynamo.embedded.processes import free_ports
 from dynamo.fsync import sync_descriptor
 from tests.support import ROOT, releases
+from tests.support.engines import ENGINES
 
 HIDDEN = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/without_linux"), str(ROOT)])}
 SYSTEMS = {"Linux": {}, "hidden": HIDDEN, "hidden, no ps": HIDDEN | {"PATH": ""}}
@@ -28,7 +29,8 @@ SYSTEMS = {"Linux": {}, "hidden": HIDDEN, "hidden, no ps": HIDDEN | {"PATH": ""}
 EMBEDDED = """
 import os, sys, dynamo
 assert not os.path.exists("/proc/self")
-with dynamo.local(nodes=3, path=sys.argv[1]) as ring, ring.client(timeout=30) as kv:
+with dynamo.local(nodes=3, path=sys.argv[1], engine=sys.argv[2]) as ring:
+    kv = ring.client(timeout=30)
     kv["a"] = 1
     ring.kill("n2")
     kv["a"] = 2
@@ -38,6 +40,7 @@ with dynamo.local(nodes=3, path=sys.argv[1]) as ring, ring.client(timeout=30) as
         assert other._process("n3").paused
         other.resume("n3")
     ring.wait_converged()
+    kv.close()
 with dynamo.local(path=sys.argv[1]) as ring, ring.client(timeout=30) as kv:
     print(kv.get("a", r="all"))
 """
@@ -87,10 +90,13 @@ def running(command: list[str], env: dict[str, str]) -> Iterator[subprocess.Pope
 @pytest.mark.net
 @pytest.mark.thorough
 class TestProcesses:
-    @pytest.mark.parametrize("durability", ["fsync", "memory"])
-    def test_a_node_serves_data_and_metrics_and_stops(self, durability, tmp_path):
-        node = Node(tmp_path, durability)
-        with node.start(HIDDEN | {"DYNAMO_NODE_METRICS": f"127.0.0.1:{node.metrics}"}) as process:
+    @pytest.mark.parametrize("store", [*ENGINES, "memory"])
+    def test_a_node_serves_data_and_metrics_and_stops(self, store, tmp_path):
+        node = Node(tmp_path, "memory" if store == "memory" else "fsync")
+        settings = {"DYNAMO_NODE_METRICS": f"127.0.0.1:{node.metrics}"}
+        if store != "memory":
+            settings["DYNAMO_NODE_ENGINE"] = store
+        with node.start(HIDDEN | settings) as process:
             with dynamo.connect(f"dynamo://127.0.0.1:{node.client}", timeout=30) as kv:
                 kv["a"] = 1
                 assert kv["a"] == 1
@@ -138,10 +144,12 @@ class TestProcesses:
                 assert node.stop(env, "--force") == (exits.OK, process.pid)
                 assert process.poll() == 0
 
-    def test_an_embedded_ring_survives_faults_and_uses_full_syncs(self, tmp_path):
+    @pytest.mark.parametrize("engine", ENGINES)
+    def test_an_embedded_ring_survives_faults_and_uses_full_syncs(self, engine, tmp_path):
         env = os.environ | HIDDEN | {"SYNC_LOG": str(tmp_path / "syncs")}
-        command = [sys.executable, "-c", EMBEDDED, str(tmp_path / "ring")]
+        command = [sys.executable, "-c", EMBEDDED, str(tmp_path / "ring"), engine]
         assert subprocess.check_output(command, env=env, timeout=100) == b"2\n"
+        assert set((tmp_path / "syncs").read_text().split()) == {"full"}
 
 
 @pytest.mark.parametrize(

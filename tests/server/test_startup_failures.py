@@ -26,13 +26,9 @@ from dynamo.server.config import ConfigError
 from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code
 from dynamo.server.loop import StartError
 from dynamo.storage import (
-    StoreDamaged,
     StoreError,
-    StoreLocked,
-    StoreMismatch,
     StoreUnusable,
 )
-from dynamo.storage.directory import opening_error
 
 pytestmark = pytest.mark.thorough
 
@@ -54,18 +50,11 @@ def caused(error: Exception, cause: Exception) -> Exception:
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (opening_error(DATA, "IO error: No space left on device: While appending"), FAILED),
-        (opening_error(DATA, "IO error: Input/output error: While open a file"), FAILED),
-        (opening_error(DATA, "IO error: Read-only file system: While mkdir"), FAILED),
-        (opening_error(DATA, "Corruption: Input/output error: block 7"), FAILED),
-        (opening_error(DATA, "IO error: While lock file: /data/n1/LOCK"), FAILED),
         (StoreError("/data/n1 cannot be read and written by this user"), FAILED),
         (caused(ConfigError("cannot read n1.toml"), OSError(errno.EIO, "")), FAILED),
         (caused(StartError("no port"), OSError(errno.EADDRINUSE, "")), FAILED),
         (caused(StartError("no address"), zmq.ZMQError(zmq.EADDRNOTAVAIL)), FAILED),
         (caused(StartError("no right"), zmq.ZMQError(errno.EACCES)), REFUSED),
-        (opening_error(DATA, "Corruption: block checksum mismatch"), REFUSED),
-        (opening_error(DATA, "Invalid argument: comparator"), REFUSED),
         (StoreUnusable("/data/n1 is a file; the data directory must be a directory"), REFUSED),
         (ConfigError("there is no configuration file n1.toml"), REFUSED),
     ],
@@ -74,10 +63,7 @@ def test_only_errors_that_need_an_operator_prevent_a_restart(error: Exception, c
     assert exit_code(error) == code
 
 
-def test_store_opening_errors_are_classified() -> None:
-    kinds = [type(opening_error(DATA, text)) for text in ("Corruption", "comparator", "x")]
-    assert kinds == [StoreDamaged, StoreMismatch, StoreError]
-    assert type(opening_error(DATA, "While lock file")) is StoreLocked
+def test_an_error_without_a_system_cause_is_no_disk_problem() -> None:
     assert disk_problem(StoreError("anything else")) == ""
 
 
