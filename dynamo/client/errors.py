@@ -247,7 +247,7 @@ class Overtaken(OperationError, TimeoutError):
 
 
 class PreconditionFailed(OperationError):
-    """The key has changed since the `if_match` entry was read. Nothing was written."""
+    """The key has changed since the read or write in `if_match`. Nothing was written."""
 
 
 class AccessDenied(OperationError, PermissionError):

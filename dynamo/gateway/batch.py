@@ -104,7 +104,8 @@ class _BatchRun:
         degraded = written.degraded or UNSET
         if written.context is None:
             return Outcome(status=204, siblings=len(written.siblings), degraded=degraded)
-        return Outcome(status=204, context=written.context.to_token(), degraded=degraded)
+        context, etag = written.context.to_token(), f'"{written.etag}"'
+        return Outcome(status=204, context=context, etag=etag, degraded=degraded)
 
     async def _get(self, key: SortKey) -> Outcome:
         self._check_size()

@@ -174,4 +174,5 @@ async def _write(call: Call, payload: bytes | None) -> Response:
     call.degraded = written.degraded
     if written.context is None:
         return Response(None, 204, {"Dynamo-Siblings": str(len(written.siblings))})
-    return Response(None, 204, {"Dynamo-Context": written.context.to_token()})
+    headers = {"Dynamo-Context": written.context.to_token(), "ETag": f'"{written.etag}"'}
+    return Response(None, 204, headers)

@@ -129,7 +129,7 @@ def _responses(operation: ApiOperation, conditional: bool) -> Json:
         success["content"] = _content(operation.response)
     if conditional:
         of_read = [*RESPONSE_HEADERS][: 3 if "key" in operation.parameters else 1]
-        names = of_read if is_read else ["Dynamo-Context", "Dynamo-Siblings"]
+        names = of_read if is_read else ["ETag", "Dynamo-Context", "Dynamo-Siblings"]
         success["headers"] = {name: _header(RESPONSE_HEADERS[name]) for name in names}
     if conditional and is_read:
         responses["304"] = {"description": "Nothing has changed."}

@@ -133,14 +133,15 @@ class Batch(Body):
 class Outcome(Body, kw_only=True):
     """The result of one operation, with the HTTP status that it would have had on its own.
 
-    A get has `entry`. A write has `context`, or `siblings` (a count) if concurrent values remain.
-    A failure has `error`, `message` and `maybe_applied`. `degraded` is present, and true, if
-    `always_available` allowed the operation to succeed without a quorum.
+    A get has `entry`. A write has `context` and `etag`, or `siblings` (a count) if concurrent
+    values remain. A failure has `error`, `message` and `maybe_applied`. `degraded` is present, and
+    true, if `always_available` allowed the operation to succeed without a quorum.
     """
 
     status: int
     entry: Entry | UnsetType = UNSET
     context: str | UnsetType = UNSET
+    etag: str | UnsetType = UNSET
     siblings: int | UnsetType = UNSET
     degraded: bool | UnsetType = UNSET
     error: str | UnsetType = UNSET

@@ -191,6 +191,7 @@ class FakeStore:
             acked,
             [],
             b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
+            stamp_ms=live[0][dvv.STAMP_MS] if live and alone else 0,
         )
 
     def _next_id(self) -> bytes:

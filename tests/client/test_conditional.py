@@ -79,12 +79,59 @@ def test_if_match_fails_after_any_change(kv: Any, clock: Any, change: str) -> No
     assert "k" not in kv
 
 
+@pytest.mark.parametrize("change", ["put", "same value", "delete", "touch", "expire"])
+def test_the_result_of_a_write_matches_until_any_change(kv: Any, clock: Any, change: str) -> None:
+    group = kv.group("g")
+    written = group.put(7, 0)
+    written = group.put(7, 0, if_match=group.delete(7, if_match=written))
+    written = other(group).put(7, 1, ttl=1, if_match=pickle.loads(pickle.dumps(written)))
+    assert written.etag == group.read(7).etag
+    {
+        "put": partial(group.put, 7, 2),
+        "same value": partial(group.put, 7, 1),
+        "delete": partial(group.delete, 7),
+        "touch": partial(group.touch, 7, 60),
+        "expire": partial(clock.advance, 2),
+    }[change]()
+    for match in (written, written.etag):
+        with pytest.raises(dynamo.PreconditionFailed):
+            group.put(7, 9, if_match=match)
+
+
+def test_a_write_that_left_or_merged_siblings_matches_nothing() -> None:
+    kv = FakeClient()
+    kv["k"] = 1
+    beside = kv.put("k", 2, context=None)
+    merged = other(kv).bucket("default", merge=sum).put("k", 4)
+    for match in (beside, beside.etag, merged, merged.etag):
+        with pytest.raises(dynamo.PreconditionFailed):
+            kv.put("k", 0, if_match=match)
+    assert kv.read("k").siblings == [7]
+
+
+def test_a_write_that_lost_under_last_write_wins_matches_nothing() -> None:
+    with Ring(nodes=3, partitions=1) as ring:
+        kv = ring.client(via="n1")
+        kv.set_properties(conflicts="newest")
+        ring.partition(["n3"])
+        lost = ring.client(via="n3", w=1).put("k", "older")
+        ring.advance(0.01)
+        won = kv.put("k", "newer")
+        ring.heal()
+        ring.wait_converged()
+        with pytest.raises(dynamo.PreconditionFailed):
+            kv.put("k", "unseen", if_match=lost)
+        assert kv.read("k").siblings == ["newer"]
+        assert lost.etag != won.etag
+
+
 def test_invalid_arguments_change_nothing() -> None:
     kv: Any = FakeClient()
     kv["k"] = 1
     entry = kv.read("k")
     for error, call in [
         (dynamo.BadContext, partial(kv.put, "k", 2, if_match=kv.read("another"))),
+        (dynamo.BadContext, partial(kv.put, "k", 2, if_match=kv.put("another", 1))),
         (dynamo.WrongType, partial(kv.put, "k", 2, if_match=entry.context)),
         (dynamo.PreconditionFailed, partial(kv.delete, "k", if_match="")),
         (dynamo.ConfigurationError, partial(kv.put, "k", 2, if_match=entry, context=None)),
@@ -242,7 +289,7 @@ async def use_every_call(kv: Any) -> None:
     assert await kv.touch("k", MINUTE, timeout=MINUTE)
     assert 0 < await kv.ttl("k") <= 60
     entry = await kv.read("k")
-    await kv.put("k", 2, if_match=entry)
+    await kv.put("k", 3, if_match=await kv.put("k", 2, if_match=entry))
     with pytest.raises(dynamo.PreconditionFailed):
         await kv.delete("k", if_match=entry)
     await kv.put_many({f"k{n}": n for n in range(300)})

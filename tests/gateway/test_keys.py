@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
+from dynamo import PreconditionFailed
 from dynamo.gateway.values import BYTES, JSON, STORED
 from tests.support.gateway import Api, base64url, cause, key_path, until
 from tests.support.http_client import fetch
@@ -142,6 +143,7 @@ def test_concurrent_writes_are_siblings_until_a_write_has_their_context(api, kv)
     api.put("/keys/cart", ["tea"], dynamo_context=context)
     second = api.put("/keys/cart", b"jam", dynamo_context=context, content_type="text/plain")
     assert (second.headers["Dynamo-Siblings"], second.headers["Dynamo-Context"]) == ("2", None)
+    assert "ETag" not in second.headers
 
     conflict = api.get("/keys/cart")
     assert cause(conflict) == (409, "ConflictError")
@@ -192,6 +194,32 @@ def test_conditions(api, kv):
     assert api.get("/keys/k", if_none_match=etag).json() == 2
     assert api.delete("/keys/k", if_match=kv.read("k").etag).status == 204
     assert api.put("/keys/k", 3, if_none_match="*").status == 204
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+@pytest.mark.parametrize("below", ["", "/groups/g"])
+def test_a_write_returns_the_etag_of_the_next_read(api, kv, conflicts, below):
+    kv.set_properties(conflicts=conflicts)
+    path = f"{below}/keys/k"
+    etag = api.put(path, 0).headers["ETag"]
+    for method, query in (("PUT", "ttl=1h"), ("PUT", "keep_ttl=true"), ("DELETE", ""), ("PUT", "")):
+        etag = api.send(method, f"{path}?{query}", 1, if_match=etag).headers["ETag"]
+        assert etag == api.get(path).headers["ETag"]
+    (result,) = api.batch({"op": "put", "key": "k", "value": 2, "if_match": etag}, below=below)
+    assert api.get(path, if_none_match=result["etag"]).status == 304
+    assert api.put(path, 3, if_match=etag).status == 412
+
+
+@pytest.mark.thorough
+def test_of_200_racing_puts_only_the_etag_of_the_stored_one_matches(api, kv):
+    puts = [{"op": "put", "key": "k", "value": number} for number in range(200)]
+    with ThreadPoolExecutor(50) as pool:
+        etags = [result["etag"] for (result,) in pool.map(api.batch, puts)]
+    stored = kv["k"]
+    for etag in etags[:stored] + etags[stored + 1 :]:
+        with pytest.raises(PreconditionFailed):
+            kv.put("k", "unseen", if_match=etag.strip('"'))
+    assert api.put("/keys/k", "seen", if_match=etags[stored]).status == 204
 
 
 def test_one_of_many_racing_conditional_writes_wins(api, kv):

@@ -140,7 +140,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         value: T,
         *,
         context: Context | Auto | None = AUTO,
-        if_match: Entry[Any] | str | None = None,
+        if_match: Entry[Any] | Written | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
         sites: Level | None = None,
@@ -153,9 +153,9 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """Store a value.
 
         `context` selects the versions to replace: AUTO, the context of a read, or None to keep
-        existing values as siblings. With `if_match`, an Entry or its `etag`, the call raises
-        PreconditionFailed if the key has changed since that read. Like `add`, this is not a lock
-        during failures.
+        existing values as siblings. With `if_match`, an Entry, a Written or the `etag` of either,
+        the call raises PreconditionFailed if the key has changed since that read or write. Like
+        `add`, this is not a lock during failures.
 
         `w` is the write consistency level: a count, "one", "quorum" or "all". `pw` is how many
         acknowledgements must come from primary replicas. `sites` is how many sites must each meet
@@ -172,7 +172,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         key: Key,
         *,
         context: Context | Auto | None = AUTO,
-        if_match: Entry[Any] | str | None = None,
+        if_match: Entry[Any] | Written | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
         sites: Level | None = None,

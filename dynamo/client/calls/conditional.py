@@ -24,7 +24,7 @@ from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.overwrite import is_last_round, next_round
 from dynamo.client.calls.responses import left_ms, response_of
-from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
+from dynamo.client.calls.results import Entry, Written, etag_of, etag_of_payload, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import (
     BadContext,
@@ -40,7 +40,7 @@ from dynamo.client.protocol.outcomes import OLD_READ, shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
-Match = Entry[Any] | str  # an entry, or its `etag`
+Match = Entry[Any] | Written | str  # the result of a read or a write, or its `etag`
 # Given the result of a read, returns the payload to write, or None to write nothing.
 Decide = Callable[[m.GetOk], bytes | None]
 
@@ -82,17 +82,23 @@ def replace(
     verb = "put" if payload else "delete"
     if context is not AUTO:
         raise ConfigurationError("if_match= cannot be combined with context=")
-    if not isinstance(match, Entry | str):
+    if not isinstance(match, Entry | Written | str):
         raise WrongType(
-            f"if_match must be an Entry from read() or its .etag, not {type(match).__name__}"
+            "if_match must be an Entry from read(), the result of a write, or the .etag of either, "
+            f"not {type(match).__name__}"
         )
     if isinstance(match, Entry) and calls.full_key(match.key) != target.full:
         raise BadContext(f"if_match is an entry for {match.key!r}, not {key!r}", op=verb, key=key)
+    if isinstance(match, Written) and match.siblings:
+        text = f"if_match is a write that left siblings in {key!r}; nothing was changed"
+        raise PreconditionFailed(text, op=verb, key=key, hint=REAPPLY)
+    if isinstance(match, Written) and match._full not in (b"", target.full):
+        raise BadContext(f"if_match is a write of another key than {key!r}", op=verb, key=key)
     etag = match if isinstance(match, str) else match.etag
     op = yield from _write_if(calls, target, lambda read: payload if _matches(read, etag) else None)
     if op is None:
         raise PreconditionFailed(
-            f"{key!r} has been written, been deleted or expired since it was read; "
+            f"{key!r} has been written, been deleted or expired since the version in if_match; "
             "nothing was changed",
             op=verb,
             key=key,
@@ -102,7 +108,10 @@ def replace(
 
 
 def _matches(read: m.GetOk, etag: str) -> bool:
-    return etag == etag_of(read.context, [stamp_ms / 1000 for stamp_ms, *_ in read.values])
+    context, values = read.context, read.values
+    return etag == etag_of(context, [stamp_ms / 1000 for stamp_ms, *_ in values]) or (
+        len(values) == 1 and etag == etag_of_payload(context, values[0][m.VALUE_PAYLOAD])
+    )
 
 
 def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:

@@ -23,6 +23,11 @@ def etag_of(context: bytes, stamps: list[float]) -> str:
     return blake2b(version, digest_size=16).hexdigest()
 
 
+def etag_of_payload(context: bytes, payload: bytes) -> str:
+    """Identify a version with one value whose timestamp is unknown. Only `if_match` accepts it."""
+    return etag_of(b"%d:%b%b" % (len(context), context, payload), [0])
+
+
 def expiry_of(values: list[Any]) -> float | None:
     """Return the Unix time at which the last of a response's values expires, or None."""
     latest_ms = 0
@@ -131,7 +136,16 @@ class Written:
     `degraded` is True if `always_available` allowed the write to succeed without a quorum.
     """
 
-    __slots__ = ("acked_by", "context", "degraded", "siblings", "stand_ins", "trace")
+    __slots__ = (
+        "_full",
+        "_version",
+        "acked_by",
+        "context",
+        "degraded",
+        "siblings",
+        "stand_ins",
+        "trace",
+    )
 
     def __init__(
         self,
@@ -147,9 +161,22 @@ class Written:
         self.acked_by = acked_by
         self.stand_ins = stand_ins
         self.trace: Trace | None = None
+        self._full = b""  # the full key
+        self._version: str | int = ""  # the etag, or the value's timestamp in ms; 0 for a delete
+
+    @property
+    def etag(self) -> str:
+        """A token for `if_match=` that matches while the key holds exactly what was written.
+
+        If siblings remain it is "", which matches nothing.
+        """
+        if isinstance(self._version, str):
+            return self._version
+        return etag_of(bytes(self.context or b""), [self._version / 1000] if self._version else [])
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        for name, value in {"degraded": False, **state[1]}.items():  # absent before 0.5.0
+        added = {"degraded": False, "_full": b"", "_version": ""}  # absent before 0.5.0
+        for name, value in (added | state[1]).items():
             setattr(self, name, value)
 
     def __repr__(self) -> str:

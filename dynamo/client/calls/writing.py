@@ -23,7 +23,7 @@ from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
 from dynamo.client.calls.responses import Expiry, Identical, response_of
-from dynamo.client.calls.results import Written
+from dynamo.client.calls.results import Written, etag_of_payload
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
@@ -71,9 +71,8 @@ def put(
                 if is_forgotten:
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
-            return record_write(
-                calls, key, full, op, _put_response(calls, op, contexts), contexts, False
-            )
+            response = _put_response(calls, op, contexts)
+            return record_write(calls, key, full, op, response, contexts, False, params.payload)
         mode, token = m.CAUSAL, seen.context
     elif context is None:
         mode, token = m.BLIND, b""
@@ -192,8 +191,12 @@ def record_write(
     response: m.PutOk,
     contexts: ContextCache,
     is_read: bool = True,
+    given: bytes = b"",
 ) -> Written:
-    """Process a PUT_OK. `is_read` means that the caller has read what the put replaced."""
+    """Process a PUT_OK. `is_read` means that the caller has read what the put replaced.
+
+    `given` is the caller's payload, if the put may have merged it with other values.
+    """
     context, values = response.context, response.values
     shared = calls.callers.shared
     if not values:
@@ -210,9 +213,17 @@ def record_write(
         shared.record_context(full, context, len(values))
     fallbacks = dict(response.stand_ins) if response.stand_ins else {}
     degraded = bool(response.degraded)
-    if not values:
-        return Written(Context(covered), [], response.acked, fallbacks, degraded)
-    return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
+    if values:
+        return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
+    written = Written(Context(covered), [], response.acked, fallbacks, degraded)
+    written._full, given = full, given or op.params.payload
+    if op.flags & m.DELETE:
+        written._version = 0
+    elif response.stamp_ms and not response.overwritten and given == op.params.payload:
+        written._version = response.stamp_ms
+    else:  # the key may hold a value that the caller has not seen, which must not match
+        written._version = etag_of_payload(covered, given)
+    return written
 
 
 # --- siblings -------------------------------------------------------------------------------------

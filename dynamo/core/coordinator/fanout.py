@@ -412,6 +412,9 @@ class Fanout:
             own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own_context = [], b""
+        if op.last_write_wins:
+            visible = self._visibility.visible_values(op.clock, True)
+        is_only_value = len(visible) == 1 and visible[0][dvv.PUT_ID] == op.value[dvv.PUT_ID]
         acked = tracing.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
         response = m.PutOk(
             op.client_req,
@@ -421,6 +424,8 @@ class Fanout:
             op.fallbacks[:],
             own_context,
             1 if op.may_degrade and not op.has_quorum else 0,
+            0,
+            visible[0][dvv.STAMP_MS] if is_only_value else 0,
         )
         self.replies.reply(op.client, response, op.step)
         if op.overwritten is not None:

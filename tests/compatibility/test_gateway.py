@@ -1,0 +1,33 @@
+"""Write ETags, listings and readiness on earlier nodes, which do not report a put's timestamp."""
+
+import pytest
+
+import dynamo
+from dynamo.embedded import processes
+from tests.support.gateway import Api, gateway_for, running
+from tests.support.http_client import fetch
+from tests.support.releases import RELEASES, code_of, environment
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_gateway_serves_an_earlier_node(release, tmp_path, monkeypatch):
+    code = code_of(RELEASES[release], tmp_path)
+    monkeypatch.setattr(processes, "_environment", lambda: environment(code))
+    with (
+        dynamo.local(nodes=1) as ring,
+        ring.client(timeout=20) as kv,
+        running(gateway_for(ring.url)) as url,
+    ):
+        first = kv.put("k", 1)
+        second = kv.put("k", 1, if_match=first, ttl=3600)
+        with pytest.raises(dynamo.PreconditionFailed):
+            kv.put("k", 2, if_match=first)
+        api = Api(url, "default")
+        etag = api.put("/keys/k", 3, if_match=second.etag).headers["ETag"]
+        assert [api.delete("/keys/k", if_match=etag).status for _ in range(2)] == [204, 412]
+        assert api.get("/groups").json() == {"groups": [], "next": None}
+        kv["k"] = 4
+        assert fetch(url, "/v1/buckets").json() == {"buckets": ["default"], "next": None}
+        assert fetch(url, "/readyz").status == 200
