@@ -1,4 +1,4 @@
-# A dynamo node. See docs/containers.md. Build it from the root of a clone:
+# A dynamo node. See docs/operating/containers.md. Build it from the root of a clone:
 #
 #     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
 

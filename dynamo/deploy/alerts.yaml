@@ -1,5 +1,5 @@
 # Prometheus alerting rules for one ring, whose nodes are all scraped by the job "dynamo".
-# See docs/metrics.md.
+# See docs/reference/metrics.md.
 groups:
   - name: dynamo
     rules:

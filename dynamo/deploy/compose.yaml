@@ -1,4 +1,4 @@
-# A ring of three nodes, or five with `--profile five`. See docs/containers.md.
+# A ring of three nodes, or five with `--profile five`. See docs/operating/containers.md.
 #
 #     docker compose -f dynamo/deploy/compose.yaml up --detach --wait
 #

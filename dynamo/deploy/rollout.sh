@@ -1,5 +1,5 @@
 #!/bin/sh
-# Replaces the outdated pods of the StatefulSet, one at a time. See docs/containers.md.
+# Replaces the outdated pods of the StatefulSet, one at a time. See docs/operating/containers.md.
 #
 #     sh dynamo/deploy/rollout.sh [kubectl options, such as --namespace shop]
 #

@@ -1,4 +1,4 @@
-# A ring of three nodes on Kubernetes. See docs/containers.md.
+# A ring of three nodes on Kubernetes. See docs/operating/containers.md.
 #
 #     dynamo keys init secrets
 #     kubectl create secret generic dynamo --from-file=secrets

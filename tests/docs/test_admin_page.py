@@ -18,7 +18,7 @@ import dynamo
 import dynamo.admin
 from tests.support.pages import DOCS, programs
 
-PAGE = (DOCS / "admin.md").read_text("utf-8")
+PAGE = (DOCS / "operating/admin.md").read_text("utf-8")
 METHODS = re.findall(r"^\| `(\w+\(.*?\))` \|", PAGE, re.MULTILINE)
 ATTRIBUTES = {
     name: set(re.findall(r"`(\w+)`", cell))

@@ -18,7 +18,7 @@ from tests.support.pages import DOCS, ROOT, blocks
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 PROMTOOL = shutil.which("promtool")
 RULES = ROOT / "dynamo" / "deploy" / "alerts.yaml"
-PAGE = (DOCS / "metrics.md").read_text("utf-8")
+PAGE = (DOCS / "reference/metrics.md").read_text("utf-8")
 NODES = ("n1", "n2", "n3")
 
 # Metric and its other labels -> the series that each healthy node reports, one sample per minute.

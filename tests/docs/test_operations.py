@@ -29,7 +29,7 @@ from tests.support.stub_node import write_settings
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 pytest.importorskip("prometheus_client", reason="needs the metrics extra")
 
-PAGE = (DOCS / "metrics.md").read_text("utf-8")
+PAGE = (DOCS / "reference/metrics.md").read_text("utf-8")
 UNIT = ROOT / "dynamo" / "deploy" / "dynamo@.service"
 ALERTS = UNIT.with_name("alerts.yaml")
 METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")

@@ -57,7 +57,7 @@ class Console(InteractiveConsole):
         raise AssertionError("".join(self.buffer)) from sys.exc_info()[1]
 
 
-@pytest.mark.parametrize("page", [README, DOCS / "tutorial.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [README, DOCS / "getting-started/tutorial.md"], ids=lambda page: page.stem)
 def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> None:
     """In the interpreter, a blank line ends a compound statement, and nothing else does."""
     console = Console()
@@ -103,7 +103,7 @@ def test_cli_page_mentions_every_command(capsys: pytest.CaptureFixture[str]) -> 
     main(["--help"])
     listed = re.findall(r"^  ([a-z]+)  +[A-Z]", capsys.readouterr().out, re.MULTILINE)
     assert len(listed) > 25
-    page = (DOCS / "cli.md").read_text("utf-8")
+    page = (DOCS / "reference/cli.md").read_text("utf-8")
     assert [command for command in listed if not re.search(rf"`[^`]*\b{command}\b", page)] == []
 
 

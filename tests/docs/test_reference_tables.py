@@ -33,7 +33,7 @@ def number(text: str) -> int:
     return (int(base.replace(",", "")) ** int(power or 1) - int(less or 0)) * UNITS.get(unit, 1)
 
 
-LIMITS = {row[0]: (number(row[1]), row[3]) for row in rows("limits.md", "Hard limits")}
+LIMITS = {row[0]: (number(row[1]), row[3]) for row in rows("reference/limits.md", "Hard limits")}
 SECTIONS = {f"[{name}]": kind for name, kind in config._SECTIONS.items()}
 SECTIONS["[[members]]"] = config.MemberSection
 
@@ -42,7 +42,7 @@ SECTIONS["[[members]]"] = config.MemberSection
 def test_every_setting_is_documented_with_its_default(section: str) -> None:
     documented = {
         name.strip("`"): text if text == "required" else tomllib.loads(f"x={text[1:-1]}")["x"]
-        for name, text, _ in rows("configuration.md", f"`{section}`")
+        for name, text, _ in rows("reference/configuration.md", f"`{section}`")
     }
     kind = SECTIONS[section]
     required = {field.name: "required" for field in msgspec.structs.fields(kind) if field.required}

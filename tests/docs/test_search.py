@@ -29,13 +29,13 @@ TERMS = {
 
 @pytest.mark.parametrize("name", TERMS)
 def test_a_search_for_a_standard_term_finds_its_page(name: str) -> None:
-    page = README if name == "README" else DOCS / f"{name}.md"
+    page = README if name == "README" else next(DOCS.glob(f"*/{name}.md"))
     text = page.read_text("utf-8").lower()
     assert [term for term in TERMS[name] if term.lower() not in text] == []
 
 
 def test_the_title_of_the_data_types_page_says_crdt() -> None:
-    assert "CRDT" in (DOCS / "data-types.md").read_text("utf-8").splitlines()[0]
+    assert "CRDT" in (DOCS / "developing/data-types.md").read_text("utf-8").splitlines()[0]
 
 
 def test_invariant_ids_are_unique() -> None:

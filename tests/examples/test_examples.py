@@ -101,7 +101,7 @@ def test_example_prints_its_expected_output(name: str, capsys: pytest.CaptureFix
 def test_every_example_has_expected_output_and_is_documented() -> None:
     modules = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
     assert modules == {*STORIES, "devices"}
-    pages = (examples.__doc__, (DOCS / "client.md").read_text("utf-8"))
+    pages = (examples.__doc__, (DOCS / "developing/client.md").read_text("utf-8"))
     assert all(f"dynamo.examples.{name}" in str(page) for name in modules for page in pages)
 
 

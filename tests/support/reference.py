@@ -1,6 +1,6 @@
 """Generate the API reference from the signatures and docstrings in the code.
 
-python -m tests.support.reference    rewrites dynamo/docs/reference.md
+python -m tests.support.reference    rewrites dynamo/docs/reference/python.md
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import dynamo.testing
 from dynamo.client import merge
 from dynamo.client.api import crdts
 
-PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "reference.md"
+PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "reference" / "python.md"
 HEAD = """# API reference
 
 This page describes the [public API](upgrade.md#public-api). It is generated from the code by

@@ -9,7 +9,7 @@ from tests.support.browser import chromium, press, region
 from tests.support.pages import DOCS
 from tests.support.serving import served
 
-PICTURE = DOCS / "console.png"
+PICTURE = DOCS / "operating/console.png"
 WIDTH = 1280
 STEP_MS = 15_000  # long enough for each step to show in the chart
 
