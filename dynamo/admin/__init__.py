@@ -9,9 +9,9 @@
         admin.commit(admin.plan(), wait=600)
         assert admin.health(wait=60).ok
 
-See help(dynamo.admin.AdminClient) for the methods, and docs/operating/admin.md for the manual. Only the names
-in `__all__` are public. The modules are internal, and are shared by the command line and the web
-console. They never print, prompt or exit.
+See help(dynamo.admin.AdminClient) for the methods, and `dynamo docs admin` for the manual. Only the
+names in `__all__` are public. The modules are internal, and are shared by the command line and the
+web console. They never print, prompt or exit.
 """
 
 from __future__ import annotations

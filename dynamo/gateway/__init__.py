@@ -1,4 +1,4 @@
-"""The HTTP API that `dynamo gateway` serves (see docs/developing/gateway.md). It requires the `web` extra.
+"""The HTTP API of `dynamo gateway` (see `dynamo docs gateway`). It requires the `web` extra.
 
     app          the ASGI application: authenticates, routes and reports errors
     openapi      builds /openapi.json from the routes

@@ -1,4 +1,4 @@
-"""Session and cache backends for web frameworks. See docs/developing/web-apps.md.
+"""Session and cache backends for web frameworks. See `dynamo docs web-apps`.
 
     django.sessions, flask, asgi    session adapters
     django.cache, flask_caching     cache adapters

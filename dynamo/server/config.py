@@ -23,8 +23,8 @@ Any invalid setting raises `ConfigError` with a message that says what is allowe
 The first initial member to start creates the secret file, readable only by its owner. All members
 need the same secret, so it must be copied to a joining node. It never appears in a log or repr.
 
-`node.key_file` enables encryption and authentication on both ports (see docs/operating/security.md). Without
-it, a node listens only on loopback unless started with --insecure.
+`node.key_file` enables encryption and authentication on both ports (see `dynamo docs security`).
+Without it, a node listens only on loopback unless started with --insecure.
 """
 
 from __future__ import annotations

@@ -57,7 +57,9 @@ class Console(InteractiveConsole):
         raise AssertionError("".join(self.buffer)) from sys.exc_info()[1]
 
 
-@pytest.mark.parametrize("page", [README, DOCS / "getting-started/tutorial.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page", [README, DOCS / "getting-started/tutorial.md"], ids=lambda page: page.stem
+)
 def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> None:
     """In the interpreter, a blank line ends a compound statement, and nothing else does."""
     console = Console()

@@ -100,7 +100,9 @@ def test_example_with_a_wrong_merge_function_fails_with_seed_and_history() -> No
 
 
 def test_the_manual_shows_this_example() -> None:
-    assert EXAMPLE in [block.text for block in blocks((DOCS / "developing/testing.md").read_text("utf-8"))]
+    assert EXAMPLE in [
+        block.text for block in blocks((DOCS / "developing/testing.md").read_text("utf-8"))
+    ]
 
 
 # --- Determinism ------------------------------------------------------------------------------

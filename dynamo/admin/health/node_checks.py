@@ -386,7 +386,7 @@ def authentication(inputs: CheckInput) -> Iterator[Finding]:
             f"{join_words(wide_open)} can be reached from other machines without authentication: "
             "any client has full access",
             "enable authentication: dynamo config init secured --hosts HOST,HOST,... generates "
-            "the configuration; see docs/operating/security.md",
+            "the configuration; see `dynamo docs security`",
             nodes=tuple(wide_open),
         )
 

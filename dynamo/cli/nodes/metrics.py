@@ -18,7 +18,7 @@ from dynamo.core.base import reports
 )
 @click.argument("node", metavar="[NODE]", required=False)
 def metrics(shell: Shell, node: str | None) -> None:
-    """Print a node's metrics in Prometheus format. See docs/reference/metrics.md for their meanings.
+    """Print a node's metrics in Prometheus format. See `dynamo docs metrics` for their meanings.
 
     This command uses the client port. To let Prometheus scrape a node over HTTP, set metrics =
     "127.0.0.1:9101" in the [node] section of its configuration file.

@@ -80,7 +80,7 @@ def start(
     joining node announces itself to the ring when it starts, and receives partitions once `dynamo
     cluster join` has been planned and committed.
 
-    No file is needed if DYNAMO_CLUSTER_SEEDS is set: see docs/operating/containers.md.
+    No file is needed if DYNAMO_CLUSTER_SEEDS is set: see `dynamo docs containers`.
     """
     # Imported here: this is all that the process of a node needs of the command line.
     from dynamo.server.main import start as run

@@ -617,8 +617,8 @@ def connect(url: str | None = None, **options: Any) -> Client:
     """Create a blocking client for the ring whose seed nodes are listed in `url`.
 
     The URL defaults to DYNAMO_URL, then to dynamo://127.0.0.1:7001. Nothing is sent until the first
-    call, unless `wait=seconds` is given. See docs/developing/client.md for the options. `merge=` sets a merge
-    function for all buckets, and `codec=` accepts a codec name or object.
+    call, unless `wait=seconds` is given. See `dynamo docs client` for the options. `merge=` sets a
+    merge function for all buckets, and `codec=` accepts a codec name or object.
     """
     merge = checked_merge(options.pop("merge", None))
     codec = take_codec(options)

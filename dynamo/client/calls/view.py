@@ -48,7 +48,8 @@ class View(Generic[T]):
 
         The result is plain data, with times in seconds: `requests` by kind and outcome ("ok" or an
         error name), `latency` by kind, counters such as retries, and the client's view of the
-        `nodes`. docs/developing/client.md lists every name. `dynamo.Collector` exports them to Prometheus.
+        `nodes`. `dynamo docs client` lists every name. `dynamo.Collector` exports them to
+        Prometheus.
         """
         metrics: dict[str, Any] = self._driver.metrics.snapshot(self._driver.engine)
         return metrics

@@ -1,6 +1,6 @@
 """Converts numbers to text whose byte order is their numeric order, for use as sort keys.
 
-Stored keys depend on this format, which docs/developing/groups.md specifies for other languages.
+Stored keys depend on this format, which `dynamo docs groups` specifies for other languages.
 """
 
 from __future__ import annotations
