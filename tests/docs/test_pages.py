@@ -12,7 +12,18 @@ import pytest
 
 from dynamo.cli.main import main
 from tests.support import reference
-from tests.support.pages import DOCS, PAGES, README, ROOT, blocks, commands, programs, run, type_in
+from tests.support.pages import (
+    DOCS,
+    PAGES,
+    README,
+    ROOT,
+    blocks,
+    commands,
+    programs,
+    run,
+    script,
+    type_in,
+)
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 WITH_COMMANDS = [page for page in PAGES[1:] if commands(page.read_text("utf-8"))]
@@ -41,8 +52,7 @@ def test_the_examples_of_a_page_run(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
-    shown = [block for block in commands(page.read_text("utf-8")) if not block.mark]
-    printed = type_in(shown, tmp_path)
+    printed = type_in(script(page.read_text("utf-8")), tmp_path)
     if page.name == "change-the-ring.md":
         assert printed.count("DONE: ") == 5, "a join, a leave, a replacement, two changes of N"
 

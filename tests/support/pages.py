@@ -6,7 +6,10 @@ A block that cannot run in a test gives the reason in a comment on the line befo
 
 A block that takes minutes is marked `<!-- slow -->`. It runs only with `-m slow`, after the blocks
 that precede it. Commands run in an empty directory, and any nodes that they leave running are
-stopped.
+stopped. If a page has this line, the commands of the installation page that start a local ring run
+before its own:
+
+    <!-- needs: local ring -->
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ DOCS = ROOT / "dynamo" / "docs"
 PAGES = [README, *sorted(DOCS.rglob("*.md"))]
 FENCE = re.compile(r"```(\w*)$")
 MARK = re.compile(r"<!-- (slow|not run: \S.*) -->$")
+NEEDS_RING = "<!-- needs: local ring -->"
 COMMANDS = ("sh", "bash", "shell", "console")
 
 
@@ -74,6 +78,20 @@ def commands(markdown: str) -> list[Block]:
     return [block for block in blocks(markdown) if block.language in COMMANDS]
 
 
+def local_ring() -> Block:
+    """Return the commands with which the installation page starts three nodes."""
+    page = (DOCS / "getting-started/installation.md").read_text("utf-8")
+    _, heading, below = page.partition("\n## Start a local ring\n")
+    assert heading, "installation.md has no section 'Start a local ring'"
+    return commands(below)[0]
+
+
+def script(markdown: str) -> list[Block]:
+    """Return the command blocks that a test of this page runs, in order."""
+    first = [local_ring()] if NEEDS_RING in markdown.splitlines() else []
+    return first + [block for block in commands(markdown) if not block.mark]
+
+
 def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]:
     """Run the Python blocks in one new namespace. Tracebacks show the page and its line."""
     namespace: dict[str, object] = {"__name__": "__main__"}
@@ -85,12 +103,12 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
 
 def type_in(shown: list[Block], folder: Path) -> str:
     """Run the command blocks in one shell in the empty `folder`, and return their output."""
-    script = "set -euxo pipefail\n"
-    script += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
-    script += "".join(block.text for block in shown)
+    lines = "set -euxo pipefail\n"
+    lines += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
+    lines += "".join(block.text for block in shown)
     _check_free(*range(7001, 7006), *range(7101, 7106))
     shell = subprocess.Popen(
-        ["bash", "-c", script],
+        ["bash", "-c", lines],
         cwd=folder,
         env=_shell(folder / "bin"),
         text=True,
@@ -111,9 +129,9 @@ def _shell(folder: Path) -> dict[str, str]:
     """Return an environment in which `dynamo` runs this checkout, without DYNAMO_* variables."""
     folder.mkdir()
     for name, what in (("dynamo", " -m dynamo"), ("python", "")):
-        script = folder / name
-        script.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
-        script.chmod(0o755)
+        launcher = folder / name
+        launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
+        launcher.chmod(0o755)
     kept = {name: text for name, text in os.environ.items() if not name.startswith("DYNAMO_")}
     return kept | {"PATH": f"{folder}:{os.environ['PATH']}", "COLUMNS": "120"}
 
