@@ -5,6 +5,7 @@ from __future__ import annotations
 # Command -> the module and the click object in it, imported when the command is used.
 COMMANDS = {
     "demo": "dynamo.cli.demo:demo",
+    "docs": "dynamo.cli.docs:docs",
     "get": "dynamo.cli.values.reading:get",
     "put": "dynamo.cli.values.writing:put",
     "delete": "dynamo.cli.values.writing:delete",
@@ -52,6 +53,7 @@ COMMANDS = {
 SECTIONS = {
     "Start here": {
         "demo": "Watch a ring survive a node failure and a network partition",
+        "docs": "Show or search the manual",
     },
     "Keys and values": {
         "get": "Print the value of a key",
