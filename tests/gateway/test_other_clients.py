@@ -13,6 +13,7 @@ import pytest
 
 from tests.support import nginx, wheel
 from tests.support.gateway import Api
+from tests.support.pages import DOCS, blocks
 from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
@@ -65,6 +66,18 @@ def test_node_fetch(url, kv):
     for key in ("a/b", "ü ?#%+", "..", "."):
         assert kv[key] == {"key": key}
     assert (kv[b"\xff"], kv["text"], kv["cart"]) == (b"\0\xff", "é", ["jam", "tea"])
+
+
+@needs("node")
+def test_the_manuals_javascript_merges_siblings(installed_url, kv):
+    for cart in (["jam"], ["milk"]):
+        kv.put("cart:7", cart, context=None)
+    page = blocks((DOCS / "developing/gateway.md").read_text("utf-8"))
+    (script,) = [block.text for block in page if block.language == "js"]
+    root = installed_url + Api(installed_url, kv.name).root
+    script = script.replace("http://127.0.0.1:8098/v1/buckets/shop", root)
+    subprocess.run(["node", "--input-type=module", "-e", script], check=True, env=DIRECT)
+    assert sorted(kv["cart:7"]) == ["jam", "milk", "tea"]
 
 
 # A schema cannot say which contexts and cursors are valid, which keys suit `key_type`, or that a

@@ -1,0 +1,55 @@
+"""Each call in the tables of redis-and-dynamodb.md runs, and does what its row says."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import dynamo
+import dynamo.sim
+from tests.support.pages import DOCS
+
+PAGE = (DOCS / "getting-started/redis-and-dynamodb.md").read_text("utf-8")
+ROWS = re.findall(r"^\| `?([\w ]+).*? \| `(.+?)` \|", PAGE, re.MULTILINE)
+# What must hold after each row, by its first name. The rows run in order.
+CHECKS = {
+    "SET": "kv['k'] == 1",
+    "GET": "result == 1",
+    "EXISTS": "result is True",
+    "SETNX": "result is False and kv['k'] == 1",
+    "TTL": "50 < result <= 60",
+    "EXPIRE": "result and kv.ttl('k') is None",
+    "GETDEL": "result == 1 and 'k' not in kv",
+    "DEL": "isinstance(result, dynamo.Written)",
+    "MSET": "result.failed == {}",
+    "MGET": "result == {'a': 1}",
+    "INCRBY": "result is None and kv.counter('n').value == 5",
+    "SADD": "kv.set('s').value == {'tea'}",
+    "HSET": "kv.map('h').value == {'name': 'Ada'}",
+    "WATCH": "result == kv['l'] == [1]",
+    "SCAN": "[entry.key for entry in result] == ['a'] and not list(kv.scan('a*'))",
+    "keyspace notifications": "result.value == 1",
+    "FLUSHDB": "result == 6 and not list(kv.scan())",
+    "PutItem": "3590 < orders.ttl(17) <= 3600",
+    "GetItem": "result == {'total': 30}",
+    "UpdateItem": "orders[17] == {'total': 30, 'paid': True}",
+    "attribute_not_exists": "result is False",
+    "ConditionExpression": "orders[17] == {}",
+    "Query": "[entry.key for entry in result] == [17] and not list(orders.range(10, 17))",
+    "Scan": "[(entry.group, entry.key) for entry in result] == [('ada', 17)]",
+    "DeleteItem": "17 not in orders",
+    "BatchWriteItem": "orders.get_many([18]).found == {18: {}}",
+}
+
+
+def test_each_row_of_the_mapping_works() -> None:
+    assert [name for name, _ in ROWS] == list(CHECKS)
+    with dynamo.sim.Ring(nodes=3, partitions=8) as ring:
+        kv = ring.client()
+        names = {"dynamo": dynamo, "kv": kv, "orders": kv.bucket("orders").group("ada")}
+        for name, call in ROWS:
+            exec(call if call.startswith("with ") else f"result = {call}", names)
+            assert eval(CHECKS[name], names), name
+        with pytest.raises(dynamo.KeyMissing):
+            kv.ttl("k")
