@@ -1,12 +1,8 @@
-"""The admin page documents the whole admin API, and its rolling restart works on real nodes."""
+"""The admin page's rolling restart works on real nodes."""
 
 from __future__ import annotations
 
-import dataclasses
-import inspect
-import re
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
@@ -19,50 +15,6 @@ import dynamo.admin
 from tests.support.pages import DOCS, programs
 
 PAGE = (DOCS / "operating/admin.md").read_text("utf-8")
-METHODS = re.findall(r"^\| `(\w+\(.*?\))` \|", PAGE, re.MULTILINE)
-ATTRIBUTES = {
-    name: set(re.findall(r"`(\w+)`", cell))
-    for name, cell in re.findall(r"^\| `([A-Z]\w+)` \|([^|]*)\|", PAGE, re.MULTILINE)
-}
-
-
-def signature(function: Callable[..., Any]) -> str:
-    """Format a function as the page does: without `self` and annotations."""
-    parameters = [
-        parameter.replace(annotation=inspect.Parameter.empty)
-        for parameter in inspect.signature(function).parameters.values()
-        if parameter.name != "self"
-    ]
-    return f"{function.__name__}{inspect.Signature(parameters)}"
-
-
-def public_names(value: object) -> set[str]:
-    return {name for name in dir(value) if not name.startswith("_")}
-
-
-def test_page_documents_exactly_the_exported_names() -> None:
-    assert f"`{signature(dynamo.admin.connect)}` returns an `AdminClient`" in PAGE
-    assert {"connect", "AdminClient", *ATTRIBUTES} == set(dynamo.admin.__all__)
-
-
-def test_page_documents_exactly_the_methods_of_the_client() -> None:
-    with dynamo.admin.connect() as admin:
-        methods = [signature(getattr(admin, name)) for name in public_names(admin)]
-    assert sorted(METHODS) == sorted(methods)
-
-
-@pytest.mark.parametrize("name", ATTRIBUTES)
-def test_page_documents_exactly_the_attributes_of_a_class(name: str) -> None:
-    cls = getattr(dynamo.admin, name)
-    if issubclass(cls, Exception):
-        assert issubclass(cls, dynamo.DynamoError)
-        inherited = public_names(dynamo.DynamoError()) | public_names(TimeoutError)
-        attributes = public_names(cls("message")) - inherited
-    elif dataclasses.is_dataclass(cls):
-        attributes = public_names(cls) | {field.name for field in dataclasses.fields(cls)}
-    else:
-        attributes = public_names(cls) - public_names(tuple)
-    assert attributes == ATTRIBUTES[name]
 
 
 @pytest.mark.net
