@@ -1,4 +1,4 @@
-"""The Python examples and shell commands on each manual page run as written, in order."""
+"""The examples on each manual page run as written, and the manual works from an installed wheel."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from dynamo.cli.main import main
-from tests.support import reference
+from dynamo.cli import manual
+from tests.support import reference, wheel
+from tests.support.links import broken_links, links
 from tests.support.pages import (
     DOCS,
+    NEEDS_RING,
     PAGES,
     README,
     ROOT,
+    Block,
     blocks,
     commands,
     programs,
@@ -26,12 +29,25 @@ from tests.support.pages import (
 )
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
-WITH_COMMANDS = [page for page in PAGES[1:] if commands(page.read_text("utf-8"))]
-LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
+WITH_COMMANDS = [page for page in PAGES[1:] if script(page.read_text("utf-8"))]
+# The tasks that the index must link to directly. Each must work without the rest of its page.
+TASKS = (
+    "developing/web-apps.md#django",
+    "developing/network-partitions.md",
+    "operating/change-the-ring.md#replace-a-dead-node",
+    "operating/backup-and-repair.md#undo-a-bad-deploy",
+    "operating/sites.md#add-a-second-site",
+)
 
 
 def name(page: Path) -> str:
     return str(page.relative_to(DOCS))
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory in which the wheel is installed."""
+    return Path(wheel.install(tmp_path_factory.mktemp("wheel"))["env"]["PYTHONPATH"])
 
 
 @pytest.mark.net
@@ -51,10 +67,64 @@ def test_the_examples_of_a_page_run(
 @pytest.mark.net
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
-def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
-    printed = type_in(script(page.read_text("utf-8")), tmp_path)
+def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> None:
+    """The internals are for contributors, who have a checkout. All other pages use the wheel."""
+    shown = script(page.read_text("utf-8"))
+    printed = type_in(shown, tmp_path, None if page.parent.name == "internals" else site)
     if page.name == "change-the-ring.md":
         assert printed.count("DONE: ") == 5, "a join, a leave, a replacement, two changes of N"
+
+
+def task_text(task: str) -> tuple[str, str]:
+    """Return a task's page, and its section with the page's need for a local ring."""
+    path, _, anchor = task.partition("#")
+    text = (DOCS / path).read_text("utf-8")
+    if not anchor:
+        return text, text
+    parsed = manual.sections(DOCS / path)
+    first, *rest = parsed[[section.anchor for section in parsed].index(anchor) :]
+    section = text[text.index(f"\n{first.lines[0]}\n") :]
+    if following := next((x for x in rest if x.level <= first.level), None):
+        section = section[: section.index(f"\n{following.lines[0]}\n")]
+    return text, f"{NEEDS_RING if NEEDS_RING in text else ''}\n{section}"
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_the_index_links_to_a_task_whose_examples_all_run(task: str) -> None:
+    assert task in links(DOCS / "index.md")
+    _, section = task_text(task)
+    examples = commands(section) + [x for x in blocks(section) if x.language == "python"]
+    assert examples
+    assert [block.mark for block in examples if block.mark] == []
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("task", TASKS)
+def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path) -> None:
+    page, section = task_text(task)
+    shown = script(section) if commands(section) else []
+    if [x.text for x in shown] == [x.text for x in script(page)[: len(shown)]]:
+        shown = []  # `test_the_commands_of_a_page_run` begins with exactly these commands
+    if program := "\n".join(block.text for block in programs(section, slow=False)):
+        (tmp_path / "task.py").write_text(program, "utf-8")
+        shown.append(Block("sh", 0, "python task.py\n", ""))
+    topic = task.replace(".md", "")
+    printed = type_in([Block("sh", 0, f"dynamo docs {topic}\n", ""), *shown], tmp_path, site)
+    assert f"\n{re.findall('(?m)^#+ .*', section)[0]}\n" in printed
+
+
+@pytest.mark.thorough
+@pytest.mark.net  # so that it runs with the tests that have already installed the wheel
+def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None:
+    docs = site / "dynamo" / "docs"
+    installed = sorted(docs.rglob("*.md"))
+    assert [page.relative_to(docs) for page in installed] == [Path(name(x)) for x in PAGES[1:]]
+    assert [link for page in installed for link in broken_links(page, docs)] == []
+    text = "dynamo docs --json\ndynamo docs --search tombstone\n"
+    printed = type_in([Block("sh", 0, text, "")], tmp_path, site)
+    assert f'"file": "{docs}/index.md"' in printed
 
 
 class Console(InteractiveConsole):
@@ -76,47 +146,6 @@ def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> 
     for block in programs(page.read_text("utf-8"), slow=False):
         waits = [console.push(line) for line in block.text.splitlines()]
         assert not (waits[-1] and console.push(""))
-
-
-def anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings, as GitHub generates them."""
-    lines = page.read_text("utf-8").splitlines()
-    headings = [line.lstrip("#").strip().lower() for line in lines if re.match("#+ ", line)]
-    return {re.sub(r"[^\w\- ]", "", heading).replace(" ", "-") for heading in headings}
-
-
-def test_links_resolve_and_every_page_is_reachable_from_readme() -> None:
-    reached, waiting = {README}, [README]
-    while waiting:
-        page = waiting.pop()
-        for target, anchor in LINK.findall(page.read_text("utf-8")):
-            linked = (page.parent / target).resolve() if target else page
-            assert linked.exists(), f"{page.name}: {target}"
-            if linked.suffix == ".md":
-                assert not anchor or anchor in anchors(linked), f"{page.name}: {target}#{anchor}"
-                if linked not in reached:
-                    reached.add(linked)
-                    waiting.append(linked)
-    assert {*PAGES} <= reached
-
-
-def test_prose_lines_fit_100_columns() -> None:
-    for page in PAGES:
-        if page == reference.PAGE:  # signatures are not wrapped
-            continue
-        shown = {
-            line for block in blocks(page.read_text("utf-8")) for line in block.text.split("\n")
-        }
-        for number, line in enumerate(page.read_text("utf-8").splitlines(), 1):
-            assert len(line) <= 100 or line[0] == "|" or line in shown, f"{page.name}:{number}"
-
-
-def test_cli_page_mentions_every_command(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["--help"])
-    listed = re.findall(r"^  ([a-z]+)  +[A-Z]", capsys.readouterr().out, re.MULTILINE)
-    assert len(listed) > 25
-    page = (DOCS / "reference/cli.md").read_text("utf-8")
-    assert [command for command in listed if not re.search(rf"`[^`]*\b{command}\b", page)] == []
 
 
 def test_the_manual_comes_with_the_package() -> None:

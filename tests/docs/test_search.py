@@ -7,8 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support import reference
-from tests.support.pages import DOCS, PAGES, README, ROOT
+from tests.support.pages import DOCS, GENERATED, PAGES, README, ROOT
 
 BASICS = ["replica", "replication factor", "consistency level", "consistent hashing"]
 TERMS = {
@@ -54,6 +53,6 @@ def test_source_files_cited_by_the_internals_pages_exist() -> None:
 
 def test_no_page_repeats_a_paragraph() -> None:
     for page in PAGES:
-        if page != reference.PAGE:  # related methods share docstrings
+        if page not in GENERATED:  # related methods and commands share descriptions
             counts = Counter(page.read_text("utf-8").split("\n\n"))
             assert [text for text, n in counts.items() if n > 1 and len(text) > 100] == [], page

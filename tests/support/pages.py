@@ -34,6 +34,7 @@ FENCE = re.compile(r"```(\w*)$")
 MARK = re.compile(r"<!-- (slow|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
 COMMANDS = ("sh", "bash", "shell", "console")
+GENERATED = [DOCS / "reference" / f"{name}.md" for name in ("python", "commands", "json")]
 
 
 class Block(NamedTuple):
@@ -101,8 +102,11 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
     return namespace
 
 
-def type_in(shown: list[Block], folder: Path) -> str:
-    """Run the command blocks in one shell in the empty `folder`, and return their output."""
+def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
+    """Run the command blocks in one shell in the empty `folder`, and return their output.
+
+    They use the wheel that is installed in `site`, or by default this checkout.
+    """
     lines = "set -euxo pipefail\n"
     lines += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
     lines += "".join(block.text for block in shown)
@@ -110,7 +114,7 @@ def type_in(shown: list[Block], folder: Path) -> str:
     shell = subprocess.Popen(
         ["bash", "-c", lines],
         cwd=folder,
-        env=_shell(folder / "bin"),
+        env=_shell(folder / "bin", site),
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -125,15 +129,16 @@ def type_in(shown: list[Block], folder: Path) -> str:
     return printed
 
 
-def _shell(folder: Path) -> dict[str, str]:
-    """Return an environment in which `dynamo` runs this checkout, without DYNAMO_* variables."""
+def _shell(folder: Path, site: Path | None) -> dict[str, str]:
+    """Return an environment in which `dynamo` runs the code under test, without DYNAMO_*."""
     folder.mkdir()
     for name, what in (("dynamo", " -m dynamo"), ("python", "")):
         launcher = folder / name
         launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
         launcher.chmod(0o755)
     kept = {name: text for name, text in os.environ.items() if not name.startswith("DYNAMO_")}
-    return kept | {"PATH": f"{folder}:{os.environ['PATH']}", "COLUMNS": "120"}
+    kept |= {"PATH": f"{folder}:{os.environ['PATH']}", "COLUMNS": "120"}
+    return kept | ({"PATH": f"{site}/bin:{kept['PATH']}", "PYTHONPATH": str(site)} if site else {})
 
 
 def _check_free(*ports: int) -> None:
