@@ -178,7 +178,8 @@ class Survey(NamedTuple):
         """Return a node's storage engine, or None if it did not respond."""
         if (reply := self.replies.get(name)) is None:
             return None
-        return reply.get("engine") or ("memory" if reply["durability"] == "memory" else "rocksdb")
+        before_0_5 = "memory" if reply.get("durability") == "memory" else "rocksdb"
+        return reply.get("engine", before_0_5)
 
     def versions(self) -> dict[str, list[str]]:
         """Group responding nodes by version, and by build where builds differ."""

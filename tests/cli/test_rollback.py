@@ -20,6 +20,7 @@ from dynamo.cli.common import exits
 from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.testing import Ring as SimRing
 from tests.support.commands import run_json, run_text
+from tests.support.engines import ENGINES
 
 pytestmark = pytest.mark.thorough
 _numbers = count()
@@ -157,9 +158,10 @@ def test_a_key_is_not_deleted_if_the_bucket_would_refuse_its_saved_value(sim):
         assert kv["k"] == 3
 
 
-@pytest.fixture(scope="module")
-def ring(tmp_path_factory):
-    with dynamo.local(nodes=3, path=tmp_path_factory.mktemp("ring") / "r", partitions=16) as ring:
+@pytest.fixture(scope="module", params=ENGINES)
+def ring(request, tmp_path_factory):
+    path = tmp_path_factory.mktemp("ring") / "r"
+    with dynamo.local(nodes=3, path=path, partitions=16, engine=request.param) as ring:
         yield ring
 
 

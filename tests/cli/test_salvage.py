@@ -22,8 +22,8 @@ from dynamo.cli.nodes import salvage as command
 from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage import offline, open_store
-from dynamo.storage.directory import open_database
 from dynamo.storage.salvage import MissingRange
+from tests.support.engines import ENGINES, on_each_engine, raw_rows
 
 pytestmark = pytest.mark.thorough
 
@@ -37,11 +37,14 @@ class SalvageOutput(NamedTuple):
     about: dict[str, Any]
 
 
-@pytest.fixture(scope="module")
-def ring(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of a stopped ring, with its rows in SST files, and an export of it."""
+rocksdb_only = pytest.mark.parametrize("ring", ENGINES[:1], indirect=True)
+
+
+@pytest.fixture(scope="module", params=ENGINES)
+def ring(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of a stopped ring, with its log flushed, and an export of it."""
     path = tmp_path_factory.mktemp("salvage") / "ring"
-    with dynamo.local(nodes=3, path=path, partitions=PARTITIONS) as opened:
+    with dynamo.local(nodes=3, path=path, partitions=PARTITIONS, engine=request.param) as opened:
         with opened.client(timeout=30) as kv:
             kv.put_many(
                 {f"k{i}": {"n": i, "text": os.urandom(60).hex()} for i in range(KEYS)}
@@ -59,7 +62,8 @@ def ring(tmp_path_factory: pytest.TempPathFactory) -> Path:
         opened.wait_converged()
         assert main(["export", str(path / "export.jsonl"), "--url", opened.url]) == exits.OK
     for name in ("n1", "n2", "n3"):
-        open_database(path / name / "data", False).database.close()  # flushes the log
+        with raw_rows(path / name / "data"):
+            pass  # opening a database flushes its log
     return path
 
 
@@ -112,6 +116,7 @@ def test_output_matches_an_export(ring: Path, capfdbinary: Any, which: str) -> N
     assert everything(ring) == before
 
 
+@rocksdb_only
 def test_corrupt_block_loses_only_its_rows_and_other_replicas_have_them(
     copy: Path, capfdbinary: Any
 ) -> None:
@@ -138,6 +143,7 @@ def row_key(key: str) -> bytes:
 
 
 @pytest.mark.parametrize("harm", ["manifest", "current", "log", "end"])
+@rocksdb_only
 def test_reads_a_store_that_cannot_be_opened(copy: Path, capfdbinary: Any, harm: str) -> None:
     data = copy / "n1/data"
     if harm == "manifest":
@@ -158,25 +164,22 @@ def test_reads_a_store_that_cannot_be_opened(copy: Path, capfdbinary: Any, harm:
 
 
 def change(data: Path, space: int, key: bytes, value: bytes) -> None:
-    opened = open_database(data, False).database
-    opened[bytes([space]) + key] = value
-    opened.close()
+    with raw_rows(data) as opened:
+        opened[bytes([space]) + key] = value
 
 
 def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
-    opened = open_database(data, False).database
-    records = {key: bytearray(opened[b"\0" + row_key(key)]) for key in ("k1", "k2", "k3", "k4")}
-    opened.close()
+    with raw_rows(data) as opened:
+        records = {key: bytearray(opened[b"\0" + row_key(key)]) for key in ("k1", "k2", "k3", "k4")}
     for key in records:
         records[key][3 if key == "k1" else 40] ^= 16
     records["k4"][50] ^= 1
     for key in ("k1", "k2", "k4"):
         change(data, OBJECTS, row_key(key), bytes(records[key]))
     change(data, CORRUPT, row_key("k3"), bytes(records["k3"]))
-    opened = open_database(data, False).database
-    del opened[b"\0" + row_key("k3")]
-    opened.close()
+    with raw_rows(data) as opened:
+        del opened[b"\0" + row_key("k3")]
     output = salvage(capfdbinary, data)
     assert output.code == exits.UNHEALTHY
     assert [x["key"] for x in output.about["damaged_keys"]] == ["k4"]
@@ -187,25 +190,23 @@ def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any)
 
 def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
-    opened = open_database(data, False).database
-    record = opened[b"\0" + row_key("k5")]
-    del opened[b"\0" + row_key("k5")]
-    opened[bytes([ASIDE]) + row_key("k5")] = record
-    opened.close()
+    with raw_rows(data) as rows:
+        rows[bytes([ASIDE]) + row_key("k5")] = rows[b"\0" + row_key("k5")]
+        del rows[b"\0" + row_key("k5")]
     output = salvage(capfdbinary, data)
     assert ("k5" in output.lines, output.about["aside"], output.code) == (False, 1, exits.OK)
     assert "k5" in salvage(capfdbinary, data, "--aside").lines
 
 
+@rocksdb_only
 def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
-    opened = open_database(data, False).database
-    opened.flush()
-    for number in range(0, KEYS, 3):  # a second SST file, which overwrites rows of the first
-        key = b"\0" + row_key(f"k{number}")
-        opened[key] = opened[key]
-    opened.flush()
-    opened.close()
+    with raw_rows(data) as opened:
+        opened.flush()
+        for number in range(0, KEYS, 3):  # a second SST file, which overwrites rows of the first
+            key = b"\0" + row_key(f"k{number}")
+            opened[key] = opened[key]
+        opened.flush()
     newer = max(data.glob("*.sst"), key=lambda table: int(table.stem))
     corrupt(newer, 20_000)
     output = salvage(capfdbinary, data)
@@ -214,6 +215,7 @@ def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbina
     assert len(salvage(capfdbinary, data, "--older").lines) == KEYS + 4
 
 
+@on_each_engine
 def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
     with dynamo.local(nodes=5, path=tmp_path / "ring") as ring:
         ring.partition({"n1"}, {"n2", "n3", "n4", "n5"})
@@ -230,6 +232,7 @@ def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
 # --- rebuilding a data directory ------------------------------------------------------------------
 
 
+@rocksdb_only
 def test_node_restarts_from_salvaged_data(copy: Path, capfdbinary: Any) -> None:
     node = copy / "n1"
     corrupt(tables(node / "data")[-1], 100_000)
@@ -247,13 +250,13 @@ def test_node_restarts_from_salvaged_data(copy: Path, capfdbinary: Any) -> None:
             assert all(held[f"k{i}"]["n"] == i for i in range(KEYS))
 
 
+@rocksdb_only
 def test_store_without_an_identity_gets_that_of_its_node(
     copy: Path, tmp_path: Path, capfdbinary: Any
 ) -> None:
     data, new = copy / "n1/data", tmp_path / "new"
-    opened = open_database(data, False).database
-    del opened[bytes([META]) + b"store.identity"]
-    opened.close()
+    with raw_rows(data) as opened:
+        del opened[bytes([META]) + b"store.identity"]
     assert "another program" in refused(capfdbinary, data)[1]
     (data / "CURRENT").unlink()
     for manifest in data.glob("MANIFEST*"):
@@ -309,6 +312,7 @@ def test_salvage_and_a_running_node_lock_each_other_out(
     assert b"StoreLocked" in done.stderr
 
 
+@rocksdb_only
 def test_full_disk_is_reported_and_leaves_no_files(
     ring: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Any
 ) -> None:

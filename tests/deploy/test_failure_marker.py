@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.nemesis.machines import build_shim
+from tests.support.engines import on_each_engine
 from tests.support.mounts import run_with_private_mounts
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, on_each_engine]
 
 # Prints whether the previous run may have lost writes, then ends this run as its argument says.
 RUN = """

@@ -158,6 +158,7 @@ def test_interrupted_opening_of_a_copy_is_completed_by_the_next(
         assert (values(real), values(toy)) == (["real"], ["trial"])
 
 
+@pytest.mark.rocksdb
 def test_incomplete_copy_is_rejected_with_an_explanation(tmp_path: Path) -> None:
     with ring(tmp_path / "shop", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1

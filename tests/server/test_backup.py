@@ -21,7 +21,7 @@ Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str) -> Iterator[Ring]:
     with local(nodes=3, path=tmp_path / "ring", partitions=16) as made:
         monkeypatch.setenv("DYNAMO_URL", made.url)
         yield made

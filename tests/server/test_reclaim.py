@@ -15,9 +15,8 @@ from dynamo.cli.common import exits
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.storage import open_store
-from dynamo.storage.compaction import pending_bytes
-from dynamo.storage.database import log_bytes
 from tests.support.commands import run_json, run_text
+from tests.support.engines import on_each_engine
 
 MIB = 1 << 20
 
@@ -130,6 +129,7 @@ def filled(path, deleted):
 
 
 @pytest.mark.parametrize(("deleted", "fits"), [(90, True), (50, False)])
+@pytest.mark.rocksdb
 def test_a_compaction_starts_only_if_its_output_fits(tmp_path, monkeypatch, deleted, fits):
     store, rows = filled(tmp_path, deleted)
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=4 * MIB))
@@ -141,6 +141,7 @@ def test_a_compaction_starts_only_if_its_output_fits(tmp_path, monkeypatch, dele
 
 
 @pytest.mark.parametrize("delay", [0, 0.002, 0.02])
+@on_each_engine
 def test_closing_during_a_compaction_loses_nothing(tmp_path, delay):
     store, rows = filled(tmp_path, 10)
     job = store.compact()
@@ -158,6 +159,7 @@ def size_of(path):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@on_each_engine
 def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
     with dynamo.local(3, tmp_path, partitions=8) as ring, ring.client(timeout=10) as kv:
         keys = [f"k{i}" for i in range(100)]
@@ -176,6 +178,7 @@ def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@on_each_engine
 def test_space_returns_after_expiry(tmp_path):
     with dynamo.local(1, tmp_path, timeout_ms_max=2000) as ring, ring.client(timeout=10) as kv:
         for i in range(100):
@@ -202,6 +205,7 @@ def small_disk(tmp_path):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@on_each_engine
 def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
     def writable():
         try:
@@ -225,6 +229,7 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@on_each_engine
 def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
     value = os.urandom(MIB)
 
@@ -253,7 +258,10 @@ def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_dis
 
 @pytest.mark.net
 @pytest.mark.thorough
+@pytest.mark.rocksdb
 def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
+    from dynamo.storage.database import log_bytes
+
     (small_disk / "other").write_bytes(bytes(320 * MIB))
     with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=30) as kv:
         with suppress(dynamo.DiskFull):
@@ -271,9 +279,12 @@ def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
     ("running", "tables", "written", "pending"),
     [(0, 100, 0, 32), (1, 100, 30, 32 + 70), (1, 100, 120, 32), (1, 2_000, 12, 32 + 500)],
 )
+@pytest.mark.rocksdb
 def test_the_reserve_covers_the_rest_of_a_running_compaction(
     tmp_path, running, tables, written, pending
 ):
+    from dynamo.storage.compaction import pending_bytes
+
     for name, size in {"1.sst": tables, "2.sst": written, "3.log": 50}.items():
         with (tmp_path / name).open("wb") as file:
             file.truncate(size * MIB)

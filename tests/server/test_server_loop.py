@@ -902,8 +902,8 @@ def failing(*arguments, **options):
     return store
 
 announce = server._announce
-def then_fail(settings):
-    announce(settings)
+def then_fail(settings, engine):
+    announce(settings, engine)
     store.disk_fails = True
 
 server.open_store, server._announce = failing, then_fail

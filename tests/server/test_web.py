@@ -354,7 +354,8 @@ def test_open_metrics_flag_does_not_imply_insecure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ):
     seen: list[Any] = []
-    monkeypatch.setattr("dynamo.server.main._serve", lambda settings, *rest: seen.append(settings))
+    serve = "dynamo.server.main._serve_and_rebuild"
+    monkeypatch.setattr(serve, lambda settings, *rest: seen.append(settings))
     monkeypatch.setattr("dynamo.server.main._catch_signals", lambda: -1)
     monkeypatch.setattr("dynamo.server.main.logs.setup", lambda *about: None)
     file = tmp_path / "n1.toml"

@@ -26,16 +26,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.embedded.processes import free_ports
 from dynamo.server.exit_codes import disk_problem
-from dynamo.storage import (
-    MemoryStore,
-    StoreFailed,
-    database,
-    disk_store,
-    failures,
-    open_store,
-    runs,
-)
+from dynamo.storage import MemoryStore, StoreFailed, disk_store, failures, open_store, runs
+from dynamo.storage.engines import has_rocksdb
 from tests.nemesis.machines import build_shim
+from tests.support.engines import on_each_engine
 from tests.support.manual_ring import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
@@ -146,6 +140,7 @@ def found_after(path: Path) -> tuple[bool, bool, list[bytes]]:
         store.close()
 
 
+@on_each_engine
 def test_remount_after_file_system_shutdown_reports_lost_unsynced_writes(
     disk: Disk,
 ) -> None:
@@ -155,11 +150,13 @@ def test_remount_after_file_system_shutdown_reports_lost_unsynced_writes(
     assert found_after(disk.data) == (True, False, [b"confirmed"])
 
 
+@on_each_engine
 def test_killed_process_loses_nothing_if_the_file_system_stayed_up(disk: Disk) -> None:
     kill_ahead_of_a_sync(disk.data)
     assert found_after(disk.data) == (False, False, [b"ahead", b"confirmed"])
 
 
+@on_each_engine
 def test_bind_mount_is_not_mistaken_for_a_remount(disk: Disk) -> None:
     """Containers and systemd create such a mount at every start."""
     kill_ahead_of_a_sync(disk.data)
@@ -180,6 +177,7 @@ def fail_to_commit(path: Path) -> None:
     (path / runs.FAILURE_MARKER).unlink()
 
 
+@on_each_engine
 def test_failure_is_noted_off_the_disk_until_the_store_records_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,6 +245,7 @@ def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) 
     return hand
 
 
+@on_each_engine
 def test_dot_is_not_reused_after_a_disk_failure(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,6 +266,12 @@ def test_dot_is_not_reused_after_a_disk_failure(
 
 
 # --- A disk that fills up -------------------------------------------------------------------------
+
+
+@pytest.fixture
+def small_memtable(monkeypatch: pytest.MonkeyPatch) -> None:
+    if has_rocksdb():
+        monkeypatch.setattr("dynamo.storage.database.MEMTABLE_BYTES", 1 << 20)
 
 
 def value_of(number: int) -> bytes:
@@ -307,10 +312,10 @@ def await_compaction(store: Any) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.rocksdb
 def test_store_survives_a_disk_filling_up_during_compaction(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
+    disk: Disk, small_memtable: None
 ) -> None:
-    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
     store = reopen(disk.data)
     put_rows(store, range(600))
     store._db.flush()
@@ -333,20 +338,20 @@ def test_store_survives_a_disk_filling_up_during_compaction(
     store.close()
 
 
+@on_each_engine
 def test_briefly_full_disk_does_not_fail_the_store(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
+    disk: Disk, small_memtable: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = []
 
-    def let_go(error: Exception, path: Path) -> bool:
+    def free_space(path: Path, log_bytes: int) -> bool:
         """Free the space, as a failed compaction does."""
-        refused.append(error)
+        refused.append(path)
         rest.unlink()
-        return is_over(error, path)
+        return wait_for_space(path, log_bytes)
 
-    is_over = failures.wait_for_space
-    monkeypatch.setattr(failures, "wait_for_space", let_go)
-    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
+    wait_for_space = failures.wait_for_space
+    monkeypatch.setattr(failures, "wait_for_space", free_space)
     store = reopen(disk.data)
     put_rows(store, range(300))
     rest = fill_up(disk, leave=300_000)
@@ -359,10 +364,10 @@ def test_briefly_full_disk_does_not_fail_the_store(
     store.close()
 
 
+@on_each_engine
 def test_permanently_full_disk_fails_the_store_without_losing_commits(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
+    disk: Disk, small_memtable: None
 ) -> None:
-    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
     store = reopen(disk.data)
     put_rows(store, range(300))
     rest = fill_up(disk, leave=300_000)
@@ -384,8 +389,10 @@ SMALL = f"""
 import sys
 from pathlib import Path
 sys.path.insert(0, {str(Path(__file__).parents[2])!r})
-from dynamo.storage import database
-database.MEMTABLE_BYTES = 1 << 20
+from dynamo.storage.engines import has_rocksdb
+if has_rocksdb():
+    from dynamo.storage import database
+    database.MEMTABLE_BYTES = 1 << 20
 file = Path(sys.argv[-1])
 """
 
@@ -431,6 +438,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("how", ["write", "read"])
+@pytest.mark.rocksdb
 def test_io_error_during_compaction_fails_the_store_without_losing_commits(
     place: Path, how: str
 ) -> None:
@@ -470,6 +478,7 @@ class Node:
 
 
 @pytest.mark.net
+@pytest.mark.rocksdb
 def test_node_exits_with_a_message_on_io_errors_and_restarts_with_all_data(
     place: Path,
 ) -> None:
@@ -495,6 +504,7 @@ def test_node_exits_with_a_message_on_io_errors_and_restarts_with_all_data(
 
 
 @pytest.mark.net
+@on_each_engine
 def test_node_rejects_puts_on_a_full_disk_and_recovers_without_a_restart(
     disk: Disk, tmp_path: Path
 ) -> None:
@@ -539,6 +549,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.rocksdb
 def test_log_is_replayed_up_to_a_hole_after_a_disk_failure(disk: Disk) -> None:
     kill_ahead_of_a_sync(disk.data, disk.shut_down, LEAVES_A_HOLE)
     assert disk.unmount()
@@ -548,6 +559,7 @@ def test_log_is_replayed_up_to_a_hole_after_a_disk_failure(disk: Disk) -> None:
     assert found_after(disk.data) == (True, True, [b"confirmed"])
 
 
+@pytest.mark.rocksdb
 def test_log_corrupted_by_a_failed_sync_is_replayed_up_to_the_corruption(tmp_path: Path) -> None:
     """The kernel drops pages that it could not write and continues with later ones."""
     path = tmp_path / "n1"

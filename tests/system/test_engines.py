@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from dynamo.server import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite.corruption import VERIFIED_BYTES_MAX
 from tests.support.engines import hide_rocksdict
+from tests.support.releases import RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -97,6 +99,22 @@ def test_salvage_converts_the_only_replica(tmp_path, source):
         assert 3_000 < kv.ttl("expiring") <= 3_600
 
 
+@pytest.mark.rocksdb
+@pytest.mark.parametrize("release", RELEASES)
+def test_earlier_releases_refuse_a_sqlite_directory(tmp_path, release):
+    with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:
+        fill(ring.url)
+    config = tmp_path / "ring/n1/node.toml"
+    old_config = config.with_name("old.toml")
+    old_config.write_text(re.sub(r"(?m)^engine\b.*\n", "", config.read_text()))
+    command = [sys.executable, "-m", "dynamo", "node", "start", "-c", old_config]
+    variables = environment(code_of(RELEASES[release], tmp_path / "code"))
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, "another program" in done.stderr) == (2, True), done.stderr
+    with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:
+        assert read_all(ring.url) == KEYS
+
+
 def test_corrupt_store_is_kept_and_rebuilt_from_the_other_replicas(tmp_path):
     with dynamo.local(3, tmp_path, engine="sqlite") as ring:
         fill(ring.url)
@@ -127,9 +145,8 @@ def test_corruption_found_while_serving_is_rebuilt_by_the_same_process(tmp_path)
         ring.start("n2")
         pid = (file.parent / "pid").read_text()
         assert not (file.parent / "damaged").exists()
-        with dynamo.connect(ring.url, timeout=2) as reader:
-            with pytest.raises(dynamo.DynamoError):
-                reader.get("key77", r=3, pr=3)
+        with dynamo.connect(ring.url, timeout=2) as reader, pytest.raises(dynamo.DynamoError):
+            reader.get("key77", r=3, pr=3)
         assert kv["key77"] == KEYS["key77"]
         assert until((file.parent / "damaged/sqlite-1" / SQLITE_FILE).exists, 60)
         ring.wait_converged(60)
@@ -142,7 +159,8 @@ def test_corrupt_store_without_another_replica_is_refused(tmp_path, nodes, n):
     data = tmp_path / "ring/n1/data"
     with dynamo.local(nodes, tmp_path / "ring", engine="sqlite", n=n) as ring:
         fill(ring.url)
-        await_recorded(data, replicated=False) if nodes > 1 else None
+        if nodes > 1:
+            await_recorded(data, replicated=False)
         run("backup", tmp_path / "saved", "--url", ring.url)
     corrupt = destroy_header(data)
     config = tmp_path / "ring/n1/node.toml"
@@ -192,7 +210,8 @@ def test_only_founder_rejoins_its_ring_instead_of_creating_another(nodes, monkey
     url = f"dynamo://127.0.0.1:{client}"
     monkeypatch.setenv("DYNAMO_URL", url)
     if secure:
-        monkeypatch.setenv("DYNAMO_KEY_FILE", str(folder / "admin.key"))
+        monkeypatch.setenv("DYNAMO_KEY", str(folder / "admin.key"))
+        run("keys", "admit", folder / "n2.key")
     nodes.start("n2.toml")
     run("cluster", "join", "n2")
     run("cluster", "commit", "--yes", "--wait")

@@ -31,7 +31,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
 from dynamo.storage import disk_store, runs
-from dynamo.storage.directory import open_database
+from tests.support.engines import on_each_engine, raw_rows
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -163,10 +163,9 @@ def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
 
 def fake_original_identity(data: Path) -> None:
     """Make a copy look like the original directory, as a rolled-back volume does."""
-    store = open_database(data, False)[0]
-    run = json.loads(store[disk_store._RUN])
-    store[disk_store._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
-    store.close()
+    with raw_rows(data) as rows:
+        run = json.loads(rows[disk_store._RUN])
+        rows[disk_store._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
 
 
 def rounds(count: int, kind: str, folder: Path) -> str:
@@ -201,6 +200,7 @@ def rounds(count: int, kind: str, folder: Path) -> str:
     )
 
 
+@on_each_engine
 def test_restoring_an_old_disk_loses_no_write(tmp_path: Path) -> None:
     print(rounds(1, KINDS[2], tmp_path))
 
@@ -208,6 +208,7 @@ def test_restoring_an_old_disk_loses_no_write(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", KINDS)
+@on_each_engine
 def test_ten_consecutive_disk_losses_lose_no_write(kind: str, tmp_path: Path) -> None:
     print(rounds(10, kind, tmp_path), flush=True)
 
