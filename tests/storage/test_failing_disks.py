@@ -1,6 +1,6 @@
 """Real stores on file systems that fail, fill up and are remounted.
 
-Each disk is an image file, mounted in a private mount namespace.
+Each disk is an image file.
 """
 
 from __future__ import annotations
@@ -39,14 +39,20 @@ SHUTDOWN, WITHOUT_LOG = 0x8004587D, 2  # the kernel's FS_IOC_SHUTDOWN and its "n
 
 
 class Disk:
-    """A file system in a mount namespace of its own, reached from outside through /proc."""
+    """A file system in a mount namespace of its own, reached from outside through /proc.
+
+    SQLite resolves the links in /proc to paths in its own namespace, so it needs a shared mount.
+    """
 
     def __init__(self, image: Path) -> None:
         self.image, self.place = image, image.with_suffix("")
         self.place.mkdir()
-        alone = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; exec cat"]
-        # The holder exits with this process, which releases the mounts and loop devices.
-        self.holder = subprocess.Popen(alone, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        private = ["unshare", "--mount", "--propagation", "private"] if has_rocksdb() else []
+        # The holder exits with this process, and releases the mounts and loop devices.
+        hold = ["sh", "-c", 'echo; cat; while umount -l "$0" 2>/dev/null; do :; done', self.place]
+        self.holder = subprocess.Popen(
+            private + hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
         assert self.holder.stdout is not None
         if not self.holder.stdout.readline():
             pytest.skip("mounting needs root and kernel support")
@@ -355,12 +361,12 @@ def test_briefly_full_disk_does_not_fail_the_store(
     store = reopen(disk.data)
     put_rows(store, range(300))
     rest = fill_up(disk, leave=300_000)
-    put_rows(store, range(300, 600))
+    put_rows(store, range(300, 900))
     assert len(refused) == 1
-    check_rows(store, 600)
+    check_rows(store, 900)
     store.close(clean=False)
     store = reopen(disk.data)
-    check_rows(store, 600)
+    check_rows(store, 900)
     store.close()
 
 
