@@ -12,8 +12,10 @@ import geonamescache
 import pytest
 
 import dynamo
+from dynamo.cli.main import main
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.embedded.pidfile import until
+from tests.support.commands import run_json
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -148,3 +150,52 @@ def test_put_with_w_all_is_acknowledged_by_the_replicas_of_its_key():
         _, _, replicas, _ = table["registers"][partition_of(full_key(b"default", b"k"), 16)]
         assert len(written.acked_by) == 3
         assert sorted(written.acked_by) == sorted(replicas)
+
+
+@pytest.mark.thorough
+def test_in_memory_data_survives_while_one_node_that_has_it_keeps_running():
+    with dynamo.local(nodes=3, durability="memory") as ring, ring.client(timeout=30) as kv:
+        kv.put("k", 1, pw="all")
+        with pytest.raises(dynamo.ConfigurationError):
+            kv.put("k", 2, durable=True)
+        ring.kill("n3")
+        ring.start("n3")  # empty, until it has synced
+        ring.wait_converged(timeout=60)
+        ring.kill("n1")
+        ring.kill("n2")
+        assert kv.get("k", r=1) == 1
+
+
+@pytest.mark.thorough
+def test_health_waits_until_a_node_that_lost_writes_has_synced(capsys):
+    records = {f"k{i}": i for i in range(200)}
+    with dynamo.local(nodes=3, durability="memory") as ring:
+        with ring.client(timeout=30) as kv:
+            kv.put_many(records).check()
+        ring.kill("n3")
+        ring.partition({"n3"})
+        ring.start("n3")
+        ring.heal()
+        assert run_json(capsys, "health", "--wait", "60s", "--url", ring.url)["healthy"]
+        ring.kill("n1")
+        ring.kill("n2")
+        with ring.client(via="n3", timeout=30, r=1, pr=1) as kv:
+            assert kv.get_many(records, raise_on_error=True).found == records
+
+
+@pytest.mark.thorough
+def test_status_and_explain_name_the_node_that_blocks_a_purge(capsys):
+    timers = {"timeout_ms_max": 1_000, "background_timeout_ms": 500}
+    with dynamo.local(nodes=3, durability="memory", **timers) as ring:
+        with ring.client(timeout=30) as kv:
+            kv.put("k", 1)
+            ring.kill("n3")
+            kv.delete("k")
+
+        def blockers():
+            main(["status", "--json", "--url", ring.url])
+            return list(json.loads(capsys.readouterr().out)["deleted"]["kept_by"])
+
+        assert until(lambda: blockers() == ["n3"], 60)
+        explained = run_json(capsys, "explain", "k", "--url", ring.url, code=4)  # it has no value
+        assert "n3" in explained["tombstone"]["why"]

@@ -1,0 +1,44 @@
+"""The list of the guarantees' tests quotes the guarantees page, and names tests that exist."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.pages import DOCS, ROOT
+
+
+def sections(page: str) -> dict[str, str]:
+    """Return the text under each heading below the title."""
+    _, *parts = re.split(r"^##+ (.*)$", (DOCS / page).read_text("utf-8"), flags=re.MULTILINE)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def unwrapped(markdown: str) -> str:
+    """Return the text on one line, without the targets of its links."""
+    return " ".join(re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", markdown).split())
+
+
+GUARANTEES = sections("reference/guarantees.md")
+ROWS = [
+    (heading, promise, tests.split(", "))
+    for heading, text in sections("internals/guarantee-tests.md").items()
+    for promise, tests in re.findall(r"^\| (.*) \| (.*) \|$(?!\n\|-)", text, re.MULTILINE)
+]
+
+
+def exists(cited: str) -> bool:
+    path, _, name = cited.strip("`").partition("::")
+    return (ROOT / path).is_file() and f"\ndef {name}(" in (ROOT / path).read_text("utf-8")
+
+
+def test_every_section_of_the_guarantees_has_tests() -> None:
+    assert {heading for heading, _, _ in ROWS} == {*GUARANTEES}
+
+
+def test_each_promise_is_quoted_from_its_section() -> None:
+    assert [text for heading, text, _ in ROWS if text not in unwrapped(GUARANTEES[heading])] == []
+
+
+def test_each_named_test_exists() -> None:
+    assert not exists("`tests/docs/test_guarantee_tests.py::test_each_named_test`")
+    assert [cited for _, _, tests in ROWS for cited in tests if not exists(cited)] == []
