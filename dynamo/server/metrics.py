@@ -202,7 +202,7 @@ class NodeMetrics:
         yield _gauge("differing_keys", text, sums["differed"])
         text = "Partitions for which this node does not yet count toward read quorums"
         yield _gauge("unsynced_arcs", text, len(exchange.sync_status.unsynced))
-        text = "Corrupt keys in quarantine that have not been repaired from another replica"
+        text = "Corrupt keys that have not been repaired from another replica"
         yield _gauge("damaged_keys", text, status["corrupt"])
         text = "Keys lost from disk, by state: healing from replicas, or gone permanently"
         lost = [

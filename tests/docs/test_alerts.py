@@ -127,7 +127,8 @@ def test_each_alert_has_a_case() -> None:
 
 
 def test_the_manual_names_only_existing_alerts() -> None:
-    current = re.sub(r"^\| `Dynamo\w+` ", "", PAGE, flags=re.MULTILINE)  # without earlier names
+    pages = PAGE + (DOCS / "operating/upgrade.md").read_text("utf-8")
+    current = re.sub(r"^\| `Dynamo\w+` ", "", pages, flags=re.MULTILINE)  # without earlier names
     assert {"DynamoNodeDown", "DynamoClockSkew"} <= {*re.findall(r"Dynamo\w+", current)} <= {*ILL}
 
 

@@ -1,4 +1,4 @@
-"""The configuration reference and the table of hard limits agree with the code."""
+"""The configuration reference and the tables of limits agree with the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,17 @@ def number(text: str) -> int:
     return (int(base.replace(",", "")) ** int(power or 1) - int(less or 0)) * UNITS.get(unit, 1)
 
 
-LIMITS = {row[0]: (number(row[1]), row[3]) for row in rows("reference/limits.md", "Hard limits")}
+def main_limits() -> dict[str, int]:
+    """Return the limits on the users' page: its table, and the advice on groups below that."""
+    limits = {row[0]: number(row[1]) for row in rows("reference/limits.md", "Hard limits")}
+    page = (DOCS / "reference/limits.md").read_text("utf-8")
+    (advice,) = re.findall(r"should have at most ([\d,]+) rows", page)
+    return limits | {"rows in a group (advisory)": number(advice)}
+
+
+SOURCES = dict(rows("internals/limits.md", "Sources of the main limits"))
+LIMITS = {name: (most, SOURCES.get(name, "")) for name, most in main_limits().items()}
+LIMITS |= {row[0]: (number(row[1]), row[3]) for row in rows("internals/limits.md", "Other limits")}
 SECTIONS = {f"[{name}]": kind for name, kind in config._SECTIONS.items()}
 SECTIONS["[[members]]"] = config.MemberSection
 
@@ -47,6 +57,12 @@ def test_every_setting_is_documented_with_its_default(section: str) -> None:
     kind = SECTIONS[section]
     required = {field.name: "required" for field in msgspec.structs.fields(kind) if field.required}
     assert documented == msgspec.structs.asdict(kind(**required))
+
+
+def test_each_main_limit_has_a_source_and_is_listed_once() -> None:
+    others = [row[0] for row in rows("internals/limits.md", "Other limits")]
+    assert list(SOURCES) == list(main_limits())
+    assert len(LIMITS) == len(SOURCES) + len(others)
 
 
 @pytest.mark.parametrize(
