@@ -20,8 +20,8 @@ The main entry points:
     merge, Session, request    resolve conflicts and control which reads a write replaces
     dynamo.sim.Ring            a simulated ring for tests; requires `import dynamo.sim`
 
-See help(dynamo.Client) for the methods and `dynamo --help` for the command line. The manual is in
-this package's `docs` directory; start with tutorial.md.
+See help(dynamo.Client) for the methods and `dynamo --help` for the command line. `dynamo docs`
+shows the manual.
 """
 
 # Names are loaded when first used: `import dynamo` alone imports neither sockets nor a storage
@@ -37,16 +37,36 @@ from typing import TYPE_CHECKING, Any
 from dynamo import _import_hooks
 
 if TYPE_CHECKING:
+    from dynamo.admin.ring_change import ChangeFailed
     from dynamo.client import merge as merge
     from dynamo.client.api.aio import AsyncBucket, AsyncClient, connect_async
     from dynamo.client.api.batch import AsyncBatch, Batch
     from dynamo.client.api.blocking import Bucket, Client, connect
+    from dynamo.client.api.crdts import (
+        AsyncCounter,
+        AsyncFlag,
+        AsyncMap,
+        AsyncRegister,
+        AsyncSet,
+        Counter,
+        Flag,
+        Map,
+        Register,
+        Set,
+    )
     from dynamo.client.api.range_iterators import AsyncRange, Range
     from dynamo.client.api.scan_iterators import AsyncScan, Scan
     from dynamo.client.api.watch_iterators import AsyncWatch, Watch
     from dynamo.client.calls.buckets import Properties
+    from dynamo.client.calls.changes import (
+        CounterChanges,
+        FlagChanges,
+        MapChanges,
+        RegisterChanges,
+        SetChanges,
+    )
     from dynamo.client.calls.guarantees import Session
-    from dynamo.client.calls.results import Entry, Results, Written
+    from dynamo.client.calls.results import Entry, LiveEntry, Results, Written
     from dynamo.client.calls.trace import Step, Trace
     from dynamo.client.causality.callers import in_request, request
     from dynamo.client.causality.context import AUTO, Context
@@ -87,7 +107,8 @@ if TYPE_CHECKING:
         WrongType,
     )
     from dynamo.collector import Collector
-    from dynamo.embedded.ring import local
+    from dynamo.embedded.processes import NodeFailed
+    from dynamo.embedded.ring import LocalRing, local
 
     __version__: str
 
@@ -97,13 +118,19 @@ __all__ = [
     "AsyncBatch",
     "AsyncBucket",
     "AsyncClient",
+    "AsyncCounter",
+    "AsyncFlag",
+    "AsyncMap",
     "AsyncRange",
+    "AsyncRegister",
     "AsyncScan",
+    "AsyncSet",
     "AsyncWatch",
     "BadContext",
     "Batch",
     "BatchError",
     "Bucket",
+    "ChangeFailed",
     "Client",
     "ClientClosed",
     "ClientForked",
@@ -115,13 +142,22 @@ __all__ = [
     "ConnectionFailed",
     "Context",
     "ContextLost",
+    "Counter",
+    "CounterChanges",
     "DeadlineExceeded",
     "DiskFull",
     "DynamoError",
     "Entry",
+    "Flag",
+    "FlagChanges",
     "KeyInvalid",
     "KeyMissing",
     "KeyTooLong",
+    "LiveEntry",
+    "LocalRing",
+    "Map",
+    "MapChanges",
+    "NodeFailed",
     "NotConverged",
     "OperationError",
     "Overloaded",
@@ -132,10 +168,14 @@ __all__ = [
     "QuorumTimeout",
     "QuorumUnavailable",
     "Range",
+    "Register",
+    "RegisterChanges",
     "Results",
     "Scan",
     "ScanUnavailable",
     "Session",
+    "Set",
+    "SetChanges",
     "StaleRead",
     "Step",
     "TooManySiblings",
@@ -157,54 +197,51 @@ __all__ = [
     "request",
 ]
 
+# The module of each public name, other than those of `client.errors`.
 _MODULES = {
-    "AUTO": "dynamo.client.causality.context",
-    "AsyncBatch": "dynamo.client.api.batch",
-    "AsyncBucket": "dynamo.client.api.aio",
-    "AsyncClient": "dynamo.client.api.aio",
-    "AsyncRange": "dynamo.client.api.range_iterators",
-    "AsyncScan": "dynamo.client.api.scan_iterators",
-    "AsyncWatch": "dynamo.client.api.watch_iterators",
-    "Batch": "dynamo.client.api.batch",
-    "Bucket": "dynamo.client.api.blocking",
-    "Client": "dynamo.client.api.blocking",
-    "Codec": "dynamo.client.encoding.codec",
-    "Collector": "dynamo.collector",
-    "Context": "dynamo.client.causality.context",
-    "Entry": "dynamo.client.calls.results",
-    "Properties": "dynamo.client.calls.buckets",
-    "Range": "dynamo.client.api.range_iterators",
-    "Results": "dynamo.client.calls.results",
-    "Scan": "dynamo.client.api.scan_iterators",
-    "Session": "dynamo.client.calls.guarantees",
-    "Step": "dynamo.client.calls.trace",
-    "Trace": "dynamo.client.calls.trace",
-    "Watch": "dynamo.client.api.watch_iterators",
-    "Written": "dynamo.client.calls.results",
-    "connect": "dynamo.client.api.blocking",
-    "connect_async": "dynamo.client.api.aio",
-    "deadline": "dynamo.client.deadlines",
-    "in_request": "dynamo.client.causality.callers",
-    "local": "dynamo.embedded.ring",
-    "number_key": "dynamo.client.encoding.number_keys",
-    "per_request": "dynamo.client.causality.webrequests",
-    "request": "dynamo.client.causality.callers",
+    "admin.ring_change": "ChangeFailed",
+    "client.api.aio": "AsyncBucket AsyncClient connect_async",
+    "client.api.batch": "AsyncBatch Batch",
+    "client.api.blocking": "Bucket Client connect",
+    "client.api.crdts": (
+        "AsyncCounter AsyncFlag AsyncMap AsyncRegister AsyncSet Counter Flag Map Register Set"
+    ),
+    "client.api.range_iterators": "AsyncRange Range",
+    "client.api.scan_iterators": "AsyncScan Scan",
+    "client.api.watch_iterators": "AsyncWatch Watch",
+    "client.calls.buckets": "Properties",
+    "client.calls.changes": "CounterChanges FlagChanges MapChanges RegisterChanges SetChanges",
+    "client.calls.guarantees": "Session",
+    "client.calls.results": "Entry LiveEntry Results Written",
+    "client.calls.trace": "Step Trace",
+    "client.causality.callers": "in_request request",
+    "client.causality.context": "AUTO Context",
+    "client.causality.webrequests": "per_request",
+    "client.deadlines": "deadline",
+    "client.encoding.codec": "Codec",
+    "client.encoding.number_keys": "number_key",
+    "collector": "Collector",
+    "embedded.processes": "NodeFailed",
+    "embedded.ring": "LocalRing local",
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name == "integrations":
-        return import_module("dynamo.integrations")
-    if name not in __all__:
-        raise AttributeError(f"module 'dynamo' has no attribute {name!r}")
-    if name == "__version__":
-        value: Any = import_module("dynamo.core.version").VERSION
-    elif name == "merge":
-        value = import_module("dynamo.client.merge")
-    else:  # an error, unless it is listed
-        value = getattr(import_module(_MODULES.get(name, "dynamo.client.errors")), name)
-    globals()[name] = value
-    return value
+if not TYPE_CHECKING:  # type checkers must report unknown names
+
+    def __getattr__(name: str) -> Any:
+        if name == "integrations":
+            return import_module("dynamo.integrations")
+        if name not in __all__:
+            raise AttributeError(f"module 'dynamo' has no attribute {name!r}")
+        if name == "__version__":
+            value = import_module("dynamo.core.version").VERSION
+        elif name == "merge":
+            value = import_module("dynamo.client.merge")
+        else:
+            listed = (module for module, names in _MODULES.items() if name in names.split())
+            value = getattr(import_module(f"dynamo.{next(listed, 'client.errors')}"), name)
+        globals()[name] = value
+        return value
 
 
 def __dir__() -> list[str]:

@@ -105,7 +105,7 @@ class DynamoError(Exception):
 
     `timeout` is True if time ran out, `retryable` if the same call may succeed later, and
     `maybe_applied` if a write may have happened. With `explain=True`, `trace` holds the steps up to
-    the failure.
+    the failure. `hint` is the advice at the end of the message, or None.
     """
 
     timeout = False
@@ -156,11 +156,11 @@ class ConnectionFailed(DynamoError, ConnectionError):
 
     def __init__(self, message: str, seeds: Mapping[str, str] | None = None, **more: Any) -> None:
         super().__init__(message, **more)
-        self.seeds = dict(seeds or {})
+        self.seeds: dict[str, str] = dict(seeds or {})
 
 
 class OperationError(DynamoError):
-    """A get, put or delete failed.
+    """The operation `op`, such as "get" or "put", failed for `key`.
 
     It needed `required` responses from `asked` nodes and got `received`. If too few nodes were up,
     `alive` is their number. `coordinator` is the node that reported the failure, or "" if none did.
@@ -199,7 +199,7 @@ class QuorumUnavailable(OperationError):
 
 
 class ScanUnavailable(QuorumUnavailable):
-    """Too few replicas of partition `arc` responded. Resume with `scan(..., after=cursor)`."""
+    """Too few replicas of partition `arc` responded. To resume, pass `cursor` as `after`."""
 
     def __init__(self, message: str, *, arc: int = -1, cursor: str = "", **more: Any) -> None:
         super().__init__(message, **more)
@@ -309,8 +309,8 @@ class WrongType(OperationError, TypeError):
 class ConflictError(DynamoError):
     """The key has concurrent values and no merge function resolves them.
 
-    `siblings` holds the values, newest first. `error.resolve(value)` replaces exactly these (await
-    it with the asyncio client).
+    `siblings` holds the values of `key`, newest first, and `context` covers them. `resolve`
+    replaces exactly these (await it with the asyncio client).
     """
 
     _resolve: LocalFunction | None
@@ -327,8 +327,8 @@ class ConflictError(DynamoError):
     ) -> None:
         super().__init__(message, **more)
         self.key = key
-        self.siblings = list(siblings)
-        self.context = cast("Context", context)  # None only when rebuilt from `args`
+        self.siblings: list[Any] = list(siblings)
+        self.context: Context = cast("Context", context)  # None only when rebuilt from `args`
         self._resolve = None if resolve is None else LocalFunction(resolve)
 
     def resolve(self, value: Any, *, ttl: float | timedelta | None = None) -> Any:
@@ -374,7 +374,7 @@ class BatchError(DynamoError, ExceptionGroup[Exception]):
 
 
 class CodecError(DynamoError, ValueError):
-    """A value that cannot be encoded, or stored bytes that cannot be decoded."""
+    """The value of `key` cannot be encoded or decoded by the codec whose name is `codec`."""
 
     def __init__(self, message: str, *, key: Any = "", codec: str = "", **more: Any) -> None:
         super().__init__(message, **more)
@@ -383,7 +383,10 @@ class CodecError(DynamoError, ValueError):
 
 
 class NotConverged(DynamoError, TimeoutError):
-    """The timeout passed while replicas still differed or hints were still pending."""
+    """The timeout passed while replicas still differed or hints were still pending.
+
+    `arcs` lists the partitions that differ, and `nodes` the nodes responsible.
+    """
 
     timeout = True
     retryable = True
@@ -392,8 +395,8 @@ class NotConverged(DynamoError, TimeoutError):
         self, message: str, *, arcs: Sequence[int] = (), nodes: Sequence[str] = (), **more: Any
     ) -> None:
         super().__init__(message, **more)
-        self.arcs = list(arcs)
-        self.nodes = list(nodes)
+        self.arcs: list[int] = list(arcs)
+        self.nodes: list[str] = list(nodes)
 
 
 class NoSuchCall(DynamoError, AttributeError):
@@ -401,7 +404,7 @@ class NoSuchCall(DynamoError, AttributeError):
 
 
 class ProtocolError(DynamoError):
-    """The node uses an incompatible protocol version."""
+    """The node's protocol version, `theirs`, is incompatible with the client's, `ours`."""
 
     def __init__(self, message: str, *, ours: int = 0, theirs: int = 0, **more: Any) -> None:
         super().__init__(message, **more)

@@ -31,7 +31,16 @@ def raise_(siblings: Sequence[Any]) -> NoReturn:
     raise Undecided
 
 
-__all__ = ["by_field", "greatest", "intersection", "longest", "newest", "raise_", "union"]
+__all__ = [
+    "Undecided",
+    "by_field",
+    "greatest",
+    "intersection",
+    "longest",
+    "newest",
+    "raise_",
+    "union",
+]
 
 
 class _Newest:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Step(NamedTuple):
-    """What `node` did, `at` seconds after the call began; "client" is the caller's own client."""
+    """`what` a `node` did, `at` seconds after the call began. The caller's node is named client."""
 
     at: float
     node: str

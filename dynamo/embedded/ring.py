@@ -50,7 +50,7 @@ TABLE_S = 2.0  # time allowed for a node to replace its cache table
 
 
 # Keeps a ring alive while its client or buckets exist, as in `dynamo.local(path="data").client()`.
-_used_by: weakref.WeakKeyDictionary[object, Ring] = weakref.WeakKeyDictionary()
+_used_by: weakref.WeakKeyDictionary[object, LocalRing] = weakref.WeakKeyDictionary()
 
 
 def local(
@@ -60,7 +60,7 @@ def local(
     zones: Sequence[str] = (),
     sites: Mapping[str, int] | None = None,
     **node_options: Any,
-) -> Ring:
+) -> LocalRing:
     """Create a ring of `nodes` local processes, named n1, n2, ... It starts on first use.
 
     `nodes` defaults to the size of the ring at `path`, or 3 for a new ring. Instead, `sites` can
@@ -76,10 +76,10 @@ def local(
 
     Raises ConfigurationError for invalid options, and NodeFailed if a node does not start.
     """
-    return Ring(nodes, path, durability, node_options, zones, sites)
+    return LocalRing(nodes, path, durability, node_options, zones, sites)
 
 
-class Ring(RingLifecycle):
+class LocalRing(RingLifecycle):
     """A ring of local node processes. Every method blocks until its work is done.
 
     It is a context manager. Without a with block, the first method call opens the ring.
@@ -123,7 +123,7 @@ class Ring(RingLifecycle):
         return self._connect(connect, via, options)
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
-        """An asyncio client, with the arguments of `client`."""
+        """An asyncio client, with `via` and options as in `client`."""
         from dynamo.client.api.aio import connect_async
 
         return self._connect(connect_async, via, options)
@@ -265,7 +265,7 @@ class Ring(RingLifecycle):
     # --- membership changes
 
     def add_node(self, name: str | None = None, zone: str = "", site: str | None = None) -> str:
-        """Start a node that owns no partitions yet, and return its name.
+        """Start a node in `zone` that owns no partitions yet, and return its name.
 
         `change([{"verb": "join", "node": name}])` then rebalances data onto it, in `site` if that
         is given. `set_replicas` for that site also joins it.
@@ -352,7 +352,8 @@ class Ring(RingLifecycle):
     ) -> None:
         """Remove dead nodes from the ring. The remaining nodes re-replicate their partitions.
 
-        A removed node can be started again, and then learns that it is not a member.
+        `force` removes them even if that may lose writes, and `discard` ignores their data if they
+        return. A removed node can be started again, and then learns that it is not a member.
         """
         how = {"force": force, "discard": discard}
         self.change([{"verb": "remove", "node": name, **how} for name in names], timeout)
@@ -461,3 +462,6 @@ class Ring(RingLifecycle):
             "sites": sites,
             "lag": lag,
         }
+
+
+Ring = LocalRing  # its name before 0.5.0

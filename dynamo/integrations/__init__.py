@@ -14,9 +14,11 @@ from __future__ import annotations
 
 from importlib import import_module
 from types import ModuleType
+from typing import TYPE_CHECKING
 
+if not TYPE_CHECKING:  # type checkers must report unknown names
 
-def __getattr__(name: str) -> ModuleType:
-    if name in ("asgi", "django", "flask", "flask_caching"):
-        return import_module(f"{__name__}.{name}")
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> ModuleType:
+        if name in ("asgi", "django", "flask", "flask_caching"):
+            return import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -72,7 +72,9 @@ __all__ = [
 _HARNESS = {"Ring": "dynamo.sim.harness.ring", "seeds": "dynamo.sim.harness.seeding"}
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HARNESS:
-        raise AttributeError(f"module 'dynamo.sim' has no attribute {name!r}")
-    return getattr(import_module(_HARNESS[name]), name)
+if not TYPE_CHECKING:  # type checkers must report unknown names
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HARNESS:
+            raise AttributeError(f"module 'dynamo.sim' has no attribute {name!r}")
+        return getattr(import_module(_HARNESS[name]), name)

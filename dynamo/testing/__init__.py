@@ -6,9 +6,8 @@
     seeds            the seeds to run, or only the one selected to reproduce a failure
     check_merge      checks that a merge function is idempotent, commutative and associative
 
-Pytest discovers the fixtures dynamo_fake, dynamo_sim, dynamo_seed, dynamo_ring and dynamo_kv
-automatically (see `dynamo.testing.plugin`). Names are imported lazily, so unrelated tests are not
-slowed down.
+Pytest discovers the fixtures in `dynamo.testing.plugin` automatically. Names are imported lazily,
+so unrelated tests are not slowed down.
 """
 
 from __future__ import annotations
@@ -21,16 +20,27 @@ from dynamo import sources
 if TYPE_CHECKING:
     from dynamo.sim.harness.ring import Ring
     from dynamo.sim.harness.seeding import seeds
-    from dynamo.testing.fake import Call, FakeAsyncClient, FakeClient
+    from dynamo.testing.fake import Call, FakeAsyncBucket, FakeAsyncClient, FakeBucket, FakeClient
     from dynamo.testing.laws import check_merge
 
 sources.prefer()  # a test may import the client before it uses a simulated ring
 
-__all__ = ["Call", "FakeAsyncClient", "FakeClient", "Ring", "check_merge", "seeds"]
+__all__ = [
+    "Call",
+    "FakeAsyncBucket",
+    "FakeAsyncClient",
+    "FakeBucket",
+    "FakeClient",
+    "Ring",
+    "check_merge",
+    "seeds",
+]
 
 _HOMES = {
     "Call": "dynamo.testing.fake",
+    "FakeAsyncBucket": "dynamo.testing.fake",
     "FakeAsyncClient": "dynamo.testing.fake",
+    "FakeBucket": "dynamo.testing.fake",
     "FakeClient": "dynamo.testing.fake",
     "Ring": "dynamo.sim.harness.ring",
     "check_merge": "dynamo.testing.laws",
@@ -38,12 +48,14 @@ _HOMES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module 'dynamo.testing' has no attribute {name!r}")
-    attribute = getattr(import_module(_HOMES[name]), name)
-    globals()[name] = attribute
-    return attribute
+if not TYPE_CHECKING:  # type checkers must report unknown names
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module 'dynamo.testing' has no attribute {name!r}")
+        attribute = getattr(import_module(_HOMES[name]), name)
+        globals()[name] = attribute
+        return attribute
 
 
 def __dir__() -> list[str]:

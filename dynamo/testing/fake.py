@@ -45,7 +45,7 @@ _OPS = ("", "get", "put", "delete", "range")
 
 
 class FaultInjection(View[T]):
-    """The fault injection methods of a fake. `key=None` matches any key in any bucket."""
+    """The fault injection methods of a fake."""
 
     __slots__ = ()
 
@@ -167,7 +167,7 @@ class FaultInjection(View[T]):
 
     @property
     def now(self) -> float:
-        """Virtual seconds since it was made."""
+        """Virtual seconds since the fake was created."""
         return self._transport.clock.at_ms / 1000
 
     def advance(self, seconds: Seconds) -> None:
@@ -220,7 +220,7 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> Any:
-        """Another bucket of the same fake."""
+        """Another bucket of the same fake, whose values have `type`."""
         return self._bucket(name, type, codec, merge)
 
     def group(self, name: str | bytes) -> B:
@@ -233,7 +233,11 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
 
 
 class FakeBucket(FakeViews[T, "FakeBucket[T]"], VirtualBucket[T]):
-    """One bucket of a `FakeClient`."""
+    """One bucket of a `FakeClient`. Its buckets, groups and `with_options` views are fakes too.
+
+    A fault applies to `key` in this bucket only, or with None to every key of every bucket. It
+    applies `times` times, or always with None. `op` limits it to "get", "put", "delete" or "range".
+    """
 
     __slots__ = ()
 
@@ -299,7 +303,7 @@ class FakeAsyncBucket(FakeViews[T, "FakeAsyncBucket[T]"], VirtualAsyncBucket[T])
 
 
 class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
-    """An in-memory `dynamo.AsyncClient`, with the fault injection methods of `FakeClient`."""
+    """An in-memory `dynamo.AsyncClient`, with the `seed` and the faults of `FakeClient`."""
 
     __slots__ = ()
 

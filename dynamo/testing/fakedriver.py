@@ -68,7 +68,7 @@ _RING_IS = m.RingIs(
 
 
 class Call(NamedTuple):
-    """One operation recorded by a fake client. A `modify` is a get and one or more puts.
+    """One operation of a fake client in `bucket`. A `modify` is a get and one or more puts.
 
     `op` is "get", "put" or "delete". `value` is the value written, or a description of a CRDT
     update. `mode` is how a write treats existing values: "auto", "causal" or "blind". `error` is

@@ -12,13 +12,13 @@ from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.client.calls.buckets import Properties
 from dynamo.core.base import groups
 from dynamo.core.base.messages import DELETE
-from dynamo.embedded.ring import Ring
+from dynamo.embedded.ring import LocalRing
 
 TIMEOUT_S = 30
 
 
 @contextmanager
-def restoring(ring: Ring) -> Iterator[None]:
+def restoring(ring: LocalRing) -> Iterator[None]:
     """Start with a healthy ring, and afterwards restore its keys and bucket properties."""
     with _healthy(ring) as kv:
         keys, properties = _keys(kv), _properties(kv)
@@ -32,7 +32,7 @@ def restoring(ring: Ring) -> Iterator[None]:
 
 
 @contextmanager
-def _healthy(ring: Ring) -> Iterator[Client]:
+def _healthy(ring: LocalRing) -> Iterator[Client]:
     """Undo all faults, and yield a client once no write is still on its way to a replica."""
     ring.heal()
     for name in ring.nodes:

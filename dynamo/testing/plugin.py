@@ -1,15 +1,6 @@
 """Pytest fixtures, registered automatically when dynamo is installed. PYTEST_DONT_REWRITE
 
-    dynamo_fake   a new `FakeClient`
-    dynamo_sim    a new, open `dynamo.sim.Ring`; configure it with a marker:
-                  @pytest.mark.dynamo_sim(nodes=5, faults="storm")
-    dynamo_seed   the seed of `dynamo_sim`, from --dynamo-seed N or derived from the test's name;
-                  @pytest.mark.parametrize("dynamo_seed", dynamo.sim.seeds(50)) runs many
-    dynamo_ring   three real nodes on loopback (`dynamo.local`), shared by the test session
-    dynamo_kv     a client of that ring, restored to health, with a bucket private to the test;
-                  changes to any bucket are undone afterwards
-
-When a test that uses `dynamo_sim` fails, the report shows the seed and the key's history.
+The asyncio fixtures are not coroutines, so that they work with any event loop plugin or none.
 
 Pytest imports this module in every run, so it loads no client or node code until a test requests a
 fixture.
@@ -25,10 +16,11 @@ from zlib import crc32
 import pytest
 
 if TYPE_CHECKING:
+    from dynamo.client.api.aio import AsyncClient
     from dynamo.client.api.blocking import Client
-    from dynamo.embedded.ring import Ring as LocalRing
+    from dynamo.embedded.ring import LocalRing
     from dynamo.sim.harness.ring import Ring as SimRing
-    from dynamo.testing.fake import FakeClient
+    from dynamo.testing.fake import FakeAsyncClient, FakeClient
 
 # Duplicated from `dynamo.sim.harness.seeding`, because importing that would load the client's
 # errors.
@@ -85,8 +77,19 @@ def dynamo_fake() -> FakeClient:
 
 
 @pytest.fixture
+def dynamo_async_fake() -> FakeAsyncClient:
+    """The asyncio version of `dynamo_fake`, with its own data."""
+    from dynamo.testing.fake import FakeAsyncClient
+
+    return FakeAsyncClient()
+
+
+@pytest.fixture
 def dynamo_seed(request: pytest.FixtureRequest) -> int:
-    """The seed of `dynamo_sim`. It is fixed for each test unless --dynamo-seed overrides it."""
+    """The seed of `dynamo_sim`. It is fixed for each test unless --dynamo-seed overrides it.
+
+    To run many: `@pytest.mark.parametrize("dynamo_seed", dynamo.sim.seeds(50))`.
+    """
     from dynamo.sim.harness.seeding import chosen
 
     one = chosen()
@@ -95,7 +98,10 @@ def dynamo_seed(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def dynamo_sim(request: pytest.FixtureRequest, dynamo_seed: int) -> Iterator[SimRing]:
-    """A simulated three-node ring with mild faults, configurable by the `dynamo_sim` marker."""
+    """A simulated three-node ring with mild faults. A failure shows its seed and a key's history.
+
+    A marker passes other arguments to `Ring`: `@pytest.mark.dynamo_sim(nodes=5, faults="storm")`.
+    """
     from dynamo.sim.harness.ring import Ring
 
     marker = request.node.get_closest_marker("dynamo_sim")
@@ -107,7 +113,7 @@ def dynamo_sim(request: pytest.FixtureRequest, dynamo_seed: int) -> Iterator[Sim
 
 @pytest.fixture(scope="session")
 def dynamo_ring() -> Iterator[LocalRing]:
-    """Three real in-memory nodes. `dynamo_kv` undoes faults that an earlier test left behind."""
+    """Three real in-memory nodes for the whole session. `dynamo_kv` undoes earlier faults."""
     from dynamo.embedded.ring import local
 
     with local(nodes=3, durability="memory") as ring:
@@ -124,3 +130,11 @@ def dynamo_kv(request: pytest.FixtureRequest, dynamo_ring: LocalRing) -> Iterato
     name = request.node.name.encode("ascii", "replace").decode()[:BUCKET_CHARS]
     with restoring(dynamo_ring), dynamo_ring.client(bucket=f"{name}-{number}") as kv:
         yield kv
+
+
+@pytest.fixture
+def dynamo_async_kv(dynamo_ring: LocalRing, dynamo_kv: Client) -> Iterator[AsyncClient]:
+    """An asyncio client for the bucket of `dynamo_kv`, with the same isolation."""
+    kv = dynamo_ring.async_client(bucket=dynamo_kv.name)
+    yield kv
+    kv._driver.close()  # `aclose` needs a running loop, and the test's may already be closed

@@ -171,6 +171,7 @@ def conflict() -> dynamo.ConflictError:
 RESULTS: dict[str, Callable[[], Any]] = {
     "Context": lambda: Context(b"seen"),
     "Entry": lambda: entry({"a": 1}),
+    "LiveEntry": lambda: dynamo.LiveEntry("k", [1], [2.0], Context(b"seen"), TRACE, conflict),
     "Properties": lambda: dynamo.Properties(conflicts="newest", r=1, ttl=3.5),
     "Results": results,
     "Step": lambda: STEP,
@@ -180,7 +181,10 @@ RESULTS: dict[str, Callable[[], Any]] = {
 OTHERS = {
     *("AsyncBatch", "AsyncBucket", "AsyncClient", "AsyncScan", "Batch", "Bucket", "Client"),
     *("Codec", "Collector", "Scan", "Session", "deadline", "request"),
-    *("AsyncRange", "AsyncWatch", "Range", "Watch"),
+    *("AsyncRange", "AsyncWatch", "Range", "Watch", "LocalRing"),
+    *("Counter", "Flag", "Map", "Register", "Set"),
+    *("AsyncCounter", "AsyncFlag", "AsyncMap", "AsyncRegister", "AsyncSet"),
+    *("CounterChanges", "FlagChanges", "MapChanges", "RegisterChanges", "SetChanges"),
 }
 
 

@@ -64,7 +64,7 @@ def test_unresponsive_node_is_named() -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         kv["a"] = 1
         ring.kill("n3")
-        with pytest.raises(dynamo.NotConverged, match="no answer from n3"):
+        with pytest.raises(dynamo.NotConverged, match="no response from n3"):
             kv.wait_converged(2)
 
 

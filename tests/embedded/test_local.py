@@ -289,7 +289,7 @@ def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
         kv.put_many({f"key-{number}": -number for number in range(50)}, raise_on_error=True)
         with pytest.raises(dynamo.NotConverged) as caught:
             three.wait_converged(0.3)
-        assert "no answer from n2" in str(caught.value)
+        assert "no response from n2" in str(caught.value)
         assert caught.value.nodes[0] == "n2"
         assert isinstance(caught.value, TimeoutError)
         three.start("n2")
@@ -437,7 +437,7 @@ def test_unresponsive_node_prevents_convergence() -> None:
     seen.record_round({"a": answer(), "b": answer(), "c": answer()})
     assert not seen.record_round({"a": answer(), "b": answer()})
     error = seen.error(1.0)
-    assert "no answer from c" in str(error)
+    assert "no response from c" in str(error)
     assert "1 partitions differ: 1 (b, c)" in str(error)
     assert (error.arcs, error.nodes) == ([1], ["c", "b"])
 

@@ -46,7 +46,7 @@ REPLACED = {
     # A hit must let other tasks run, which the driver does.
     "        if r is pr is sites is sloppy is timeout is None "
     "and (hit := self._hit(key, default)):\n            return hit[0]\n": "",
-    "    DELETE_ALL,\n": "    DELETE_ALL,\n    Unsupported,\n",
+    "    DELETE_ALL,\n": "    DELETE_ALL,\n    Unsupported,\n    refuse_dict_access,\n",
 }
 DOCSTRINGS = {
     "Bucket": "A namespace of keys, with the methods of `Bucket` as coroutines.",
@@ -73,7 +73,14 @@ DOCSTRINGS = {
 BLOCKING_ONLY = (
     "    # --- dict-style access",
     "class AsyncClient",
-    '    if not TYPE_CHECKING:\n        clear = Unsupported("clear", DELETE_ALL)\n\n\n',
+    """\
+    if not TYPE_CHECKING:
+        clear = Unsupported("clear", DELETE_ALL)
+        __getitem__ = __setitem__ = __delitem__ = __contains__ = refuse_dict_access
+        __iter__ = None
+
+
+""",
 )
 # Replaces everything from `Client.close` on.
 ENDING = '''\
@@ -81,7 +88,7 @@ ENDING = '''\
         """Close the connections. Calls in progress in other tasks raise ClientClosed."""
         self._driver.close()
 
-    async def __aenter__(self) -> AsyncClient:
+    async def __aenter__(self) -> Self:
         if self._calls.options.wait_ms:
             try:
                 await self._wait()
@@ -100,7 +107,7 @@ ENDING = '''\
 
 
 def connect_async(url: str | None = None, **options: Any) -> AsyncClient:
-    """Create an asyncio client, with the arguments of `connect`.
+    """Create an asyncio client, with the `url` and options of `connect`.
 
     Do not await this call. `wait=` takes effect when the client is entered with `async with`.
     """

@@ -239,6 +239,18 @@ def test_simulated_and_real_rings_have_the_same_method_signatures() -> None:
         }, name
 
 
+def test_the_simulated_ring_lacks_only_the_addresses_and_path_of_a_local_ring() -> None:
+    public = [name for name in dir(dynamo.LocalRing) if not name.startswith("_")]
+    simulated = dynamo.sim.Ring()
+    assert [name for name in public if not hasattr(simulated, name)] == ["path", "url", "url_of"]
+
+
+def test_a_simulated_ring_opens_without_a_with_block() -> None:
+    ring = dynamo.sim.Ring().open()
+    ring.client()["k"] = 1
+    assert ring.open().client()["k"] == 1
+
+
 # --- Faults -----------------------------------------------------------------------------------
 
 
@@ -250,7 +262,7 @@ def test_killed_node_is_reported_down_and_catches_up_after_a_restart() -> None:
         kv.put_many({f"k{n}": -n for n in range(20)}, raise_on_error=True)
         ring.advance(5)
         assert {node["name"]: node["state"] for node in ring.status()["nodes"]}["n2"] == "down"
-        with pytest.raises(dynamo.NotConverged, match="no answer from n2") as caught:
+        with pytest.raises(dynamo.NotConverged, match="no response from n2") as caught:
             ring.wait_converged(timeout=1)
         assert caught.value.nodes[0] == "n2"
         with pytest.raises(RuntimeError, match="n2 is not running"):

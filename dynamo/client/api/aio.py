@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from dynamo.client.api.batch import AsyncBatch
 from dynamo.client.api.crdts import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
@@ -24,6 +24,7 @@ from dynamo.client.api.unsupported import (
     UnsupportedMethods,
     one_key,
     only_a_key,
+    refuse_dict_access,
 )
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional, operations, writing
@@ -447,7 +448,10 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> AsyncBucket[Any]:
-        """Return another bucket of this client. With `type`, values are read back as that type."""
+        """Return another bucket of this client. With `type`, values are read back as that type.
+
+        `codec` is "auto", "json", "utf8", "raw", "pickle" or a `Codec`.
+        """
         return cast(AsyncBucket[Any], self._bucket(name, type, codec, merge))
 
     def with_options(self, **options: Any) -> AsyncBucket[T]:
@@ -525,6 +529,8 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
     if not TYPE_CHECKING:
         clear = Unsupported("clear", DELETE_ALL)
+        __getitem__ = __setitem__ = __delitem__ = __contains__ = refuse_dict_access
+        __iter__ = None
 
 
 class AsyncClient(AsyncBucket[Any]):
@@ -542,7 +548,7 @@ class AsyncClient(AsyncBucket[Any]):
         """Close the connections. Calls in progress in other tasks raise ClientClosed."""
         self._driver.close()
 
-    async def __aenter__(self) -> AsyncClient:
+    async def __aenter__(self) -> Self:
         if self._calls.options.wait_ms:
             try:
                 await self._wait()
@@ -561,7 +567,7 @@ class AsyncClient(AsyncBucket[Any]):
 
 
 def connect_async(url: str | None = None, **options: Any) -> AsyncClient:
-    """Create an asyncio client, with the arguments of `connect`.
+    """Create an asyncio client, with the `url` and options of `connect`.
 
     Do not await this call. `wait=` takes effect when the client is entered with `async with`.
     """

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class BatchBase(Generic[T]):
-    """The base of both batch classes. After the block, `results` has the outcome for each key."""
+    """The base of both batch classes."""
 
     __slots__ = ("_flows", "_view", "results")
 
@@ -35,7 +35,7 @@ class BatchBase(Generic[T]):
         self._view = view
         # One change per full key, because two concurrent writes would become siblings.
         self._flows: dict[bytes, tuple[Key, Callable[[], Flow[Written]]]] = {}
-        self.results = Results()
+        self.results: Results = Results()
 
     def put(
         self,
@@ -79,7 +79,10 @@ class BatchBase(Generic[T]):
 
 
 class Batch(BatchBase[T]):
-    """A batch for the blocking client. Leaving the block raises BatchError if a change failed."""
+    """Changes that are sent when a `with` block ends. It raises BatchError if one of them fails.
+
+    After the block, `results` has the outcome for each key.
+    """
 
     __slots__ = ()
 

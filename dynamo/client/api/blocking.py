@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from dynamo.client.api.batch import Batch
 from dynamo.client.api.crdts import Counter, Flag, Map, Register, Set
@@ -54,7 +54,7 @@ D = TypeVar("D")
 
 
 class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
-    """A namespace of keys. It supports `[]` and `in`, but not `len()` or direct iteration."""
+    """The keys under one `name`. It supports `[]` and `in`, but not `len()` or direct iteration."""
 
     __slots__ = ()
 
@@ -372,7 +372,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         r: Level | None = None,
         partial: bool = False,
     ) -> Scan[T]:
-        """Iterate over the keys that start with `prefix`, yielding an Entry for each.
+        """Iterate over the keys that start with `prefix`, yielding a LiveEntry for each.
 
             for entry in kv.scan("user:"):
                 print(entry.key, entry.value)
@@ -436,12 +436,12 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         r: Level | None = None,
         timeout: Seconds | None = None,
     ) -> Range[T]:
-        """Iterate over this group's keys in order, yielding an Entry for each.
+        """Iterate over this group's keys in order, yielding a LiveEntry for each.
 
             latest = list(orders.group("ada").range(reverse=True, limit=20))
 
-        The range is `start <= key < stop` in either direction, and `prefix` narrows it to text
-        keys that start with it. For the next page, pass the last entry's key as `after`.
+        The range is `start <= key < stop`, also in `reverse` order, and `prefix` narrows it to text
+        keys that start with it. For the next `limit` entries, pass the last entry's key as `after`.
 
         Each key has the guarantees of a read at `r`, but the result is not a snapshot. The iterator
         is lazy, and `timeout` applies to each of its requests.
@@ -472,7 +472,10 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> Bucket[Any]:
-        """Return another bucket of this client. With `type`, values are read back as that type."""
+        """Return another bucket of this client. With `type`, values are read back as that type.
+
+        `codec` is "auto", "json", "utf8", "raw", "pickle" or a `Codec`.
+        """
         return cast(Bucket[Any], self._bucket(name, type, codec, merge))
 
     def with_options(self, **options: Any) -> Bucket[T]:
@@ -601,7 +604,7 @@ class Client(Bucket[Any]):
         """Close the connections. Calls in progress in other threads raise ClientClosed."""
         self._driver.close()
 
-    def __enter__(self) -> Client:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

@@ -26,6 +26,7 @@ from dynamo.client.calls.changes import (
     value,
 )
 from dynamo.client.calls.view import Key, View
+from dynamo.client.errors import WrongType
 from dynamo.client.options import Seconds
 from dynamo.core.values import crdt as cv
 
@@ -231,6 +232,11 @@ class AsyncSet(_Set[Awaited[set[Any]], Awaited[None]]):
     """A set CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
+
+    if not TYPE_CHECKING:
+
+        def __contains__(self, element: Hashable) -> bool:
+            raise WrongType("`in` cannot be awaited", hint="Use `element in await handle.value`")
 
 
 class AsyncRegister(_Register[Awaited[Any], Awaited[None]]):

@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 
 from dynamo.client.calls.operations import scanned_entry
 from dynamo.client.calls.ranges import RangeWalk
-from dynamo.client.calls.results import Entry
+from dynamo.client.calls.results import LiveEntry
 from dynamo.client.calls.view import View
 from dynamo.client.protocol.binding import Binding
 
@@ -33,13 +33,13 @@ class Range(_Range[T]):
     def __iter__(self) -> Range[T]:
         return self
 
-    def __next__(self) -> Entry[T]:
+    def __next__(self) -> LiveEntry[T]:
         while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopIteration
             self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._driver)
-        return scanned_entry(self._group._calls, scanned)
+        return scanned_entry(self._group._calls, scanned, LiveEntry)
 
 
 class AsyncRange(_Range[T]):
@@ -50,10 +50,10 @@ class AsyncRange(_Range[T]):
     def __aiter__(self) -> AsyncRange[T]:
         return self
 
-    async def __anext__(self) -> Entry[T]:
+    async def __anext__(self) -> LiveEntry[T]:
         while (scanned := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopAsyncIteration
             await self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._driver)
-        return scanned_entry(self._group._calls, scanned)
+        return scanned_entry(self._group._calls, scanned, LiveEntry)

@@ -182,7 +182,8 @@ class Raw:
         calls, began = self._calls, logical_time()
         op = calls.get_op(calls.full_key(key), calls.deadline_ms(), flags=calls.availability)
         op = self._driver.run_op(op)
-        return operations.entry_of(calls, key, began, op), StoredKey.of(response_of(op)).values
+        entry = operations.entry_of(calls, key, began, op, Entry)
+        return entry, StoredKey.of(response_of(op)).values
 
     def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
         """Write a value to the wrapped bucket with its codec and expiry unchanged."""

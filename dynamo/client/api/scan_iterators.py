@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from dynamo.client.calls.operations import scanned_entry
-from dynamo.client.calls.results import Entry
+from dynamo.client.calls.results import LiveEntry
 from dynamo.client.calls.scan import ScanWalk
 from dynamo.client.calls.view import View
 from dynamo.client.errors import WrongType
@@ -58,7 +58,7 @@ class _Scan(Generic[T]):
 
 
 class Scan(_Scan[T]):
-    """An iterator of Entry objects. Use it from one thread at a time.
+    """An iterator of entries. Use it from one thread at a time.
 
     After an error, resume by calling `next` again or by starting a new scan from `cursor`. A value
     that cannot be decoded raises CodecError, and the scan resumes with the following entry.
@@ -69,7 +69,7 @@ class Scan(_Scan[T]):
     def __iter__(self) -> Scan[T]:
         return self
 
-    def __next__(self) -> Entry[T]:
+    def __next__(self) -> LiveEntry[T]:
         scanned = None if self._over else self._walk.take()
         while scanned is None:
             if self._over or self._walk.complete:
@@ -77,7 +77,7 @@ class Scan(_Scan[T]):
             self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
         self._binding.check(self._bucket._driver)
-        return scanned_entry(self._bucket._calls, scanned)
+        return scanned_entry(self._bucket._calls, scanned, LiveEntry)
 
     def close(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""
@@ -103,7 +103,7 @@ class AsyncScan(_Scan[T]):
     def __aiter__(self) -> AsyncScan[T]:
         return self
 
-    async def __anext__(self) -> Entry[T]:
+    async def __anext__(self) -> LiveEntry[T]:
         scanned = None if self._over else self._walk.take()
         while scanned is None:
             if self._over or self._walk.complete:
@@ -111,10 +111,10 @@ class AsyncScan(_Scan[T]):
             await self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
         self._binding.check(self._bucket._driver)
-        return scanned_entry(self._bucket._calls, scanned)
+        return scanned_entry(self._bucket._calls, scanned, LiveEntry)
 
     async def aclose(self) -> None:
-        """Stop the scan. This is optional, because no request is in flight between entries."""
+        """Stop the scan, like `Scan.close`."""
         self._over = True
 
     async def __aenter__(self) -> AsyncScan[T]:

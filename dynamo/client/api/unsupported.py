@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from dynamo.client.errors import NoSuchCall, WrongType
 
@@ -103,6 +103,14 @@ class UnsupportedMethods:
 
 for _name, _text in INSTEAD.items():
     setattr(UnsupportedMethods, _name, Unsupported(_name, _text))
+
+
+def refuse_dict_access(bucket: object, *_: object) -> NoReturn:
+    """Reject `kv[key]` and `key in kv` on an asyncio client."""
+    raise WrongType(
+        "an asyncio client does not support [] or `in`, because they cannot be awaited",
+        hint="Await get(key), put(key, value) or delete(key), or test (await read(key)).exists",
+    )
 
 
 def only_a_key(hint: str) -> Callable[[F], F]:

@@ -126,7 +126,7 @@ class _Watch(Generic[T]):
             if watcher.closed or not watcher.ready:
                 break
             after, self._after = self._after, None
-            entry = scanned_entry(calls, watcher.ready.popleft())
+            entry = scanned_entry(calls, watcher.ready.popleft(), Entry)
             if after is None or entry.etag != after:
                 yield entry
         if limited and not watcher.closed:

@@ -92,7 +92,7 @@ class ConvergenceProgress:
     def error(self, seconds: float) -> NotConverged:
         reasons = []
         if self.silent:
-            reasons.append(f"no answer from {', '.join(self.silent)}")
+            reasons.append(f"no response from {', '.join(self.silent)}")
         owed = {target: count for target, count in sorted(self.owed.items()) if count}
         if owed and not self.hints_done:
             counts = (f"{count:,} for {target}" for target, count in owed.items())

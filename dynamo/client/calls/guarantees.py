@@ -77,7 +77,7 @@ class Session:
 
     @classmethod
     def from_token(cls, token: str, keys_max: int = KEYS_MAX) -> Session:
-        """Decode the result of `to_token`. Raises ValueError for any other input."""
+        """Restore a session from `to_token`. Raises ValueError for any other input."""
         session = cls(keys_max)
         try:
             held = msgspec.msgpack.decode(from_text(TOKEN_VERSION, token, "session"), type=_Held)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -43,6 +43,8 @@ from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.core.base import messages as m
+
+E = TypeVar("E", bound=Entry[Any])
 
 # --- reads ----------------------------------------------------------------------------------------
 
@@ -130,10 +132,10 @@ def _read(calls: CallContext, key: Key, op: Op) -> Flow[Entry[Any]]:
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(op.key, op)
-    return entry_of(calls, key, began, op)
+    return entry_of(calls, key, began, op, Entry)
 
 
-def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
+def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) -> E:
     """Build the entry for a finished get, and record that the caller has read the key."""
     response: m.GetOk = response_of(op)
     full, context, values = op.key, response.context, response.values
@@ -142,7 +144,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
     contexts.read(full, began, context, op.ended_ms, len(values))
-    return Entry(
+    return kind(
         key,
         siblings,
         [value[m.VALUE_STAMP_MS] / 1000 for value in values],
@@ -155,9 +157,9 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op) -> Entry[Any]:
     )
 
 
-def scanned_entry(calls: CallContext, scanned: ScannedKey) -> Entry[Any]:
+def scanned_entry(calls: CallContext, scanned: ScannedKey, kind: type[E]) -> E:
     """Build a scan's next entry. Prefetched keys count as read only from this point."""
-    return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op)
+    return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op, kind)
 
 
 # --- writes ---------------------------------------------------------------------------------------

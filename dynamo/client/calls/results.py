@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dynamo.client.calls.responses import Identical
 from dynamo.client.causality.context import Context
@@ -78,7 +78,7 @@ class Entry(Generic[T]):
         self.expires_at = expires_at
         self.key = key
         self._identical = isinstance(siblings, Identical)
-        self.siblings = list(siblings) if self._identical else siblings
+        self.siblings: list[T] = list(siblings) if self._identical else siblings
         self.stamps = stamps
         self.context = context
         self.trace = trace
@@ -125,6 +125,18 @@ class Entry(Generic[T]):
     def __repr__(self) -> str:
         group = "" if self.group is None else f" in group {self.group!r}"
         return f"<Entry {self.key!r}{group}: {self.siblings!r}>"
+
+
+class LiveEntry(Entry[T]):
+    """An entry of a scan or range, which always has a value."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        @property
+        def value(self) -> T:
+            """The value. Raises ConflictError if there is a conflict."""
 
 
 class Written:

@@ -36,7 +36,7 @@ EVERY_SITE = 255
 
 
 class Violation(NamedTuple):
-    """An invariant violation: its id, the key (b"" if none) and a description."""
+    """An invariant violation: the invariant's id (`number`), the `key` or b"", and a `text`."""
 
     number: str
     key: bytes

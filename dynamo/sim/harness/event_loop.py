@@ -62,6 +62,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             pass
 
 
+def is_loop_running() -> bool:
+    """Whether this thread is inside an event loop."""
+    try:
+        return asyncio.get_running_loop().is_running()
+    except RuntimeError:
+        return False
+
+
 def run_all(
     loop: VirtualLoop, functions: list[tuple[str, Any]], connect: Connect, rng: random.Random
 ) -> list[Any]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import count as numbers
-from typing import Any
+from typing import Any, Self
 
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.client.options import Seconds, as_seconds
@@ -27,15 +27,16 @@ POLL_S = 0.1
 class ChangeableCluster(SimulatedCluster):
     """A simulated cluster whose members, sites and replication factor can change."""
 
-    def open(self) -> None:
+    def open(self) -> Self:
         """Start the nodes, add the sites after the first, and begin injecting faults."""
         self._start_all()
         for site in list(self.sites)[1:]:
             self.set_replicas(self.world.config.n, site)
         self._begin_faults()
+        return self
 
     def add_node(self, name: str | None = None, zone: str = "", site: str | None = None) -> str:
-        """Start a node that owns no partitions yet, and return its name.
+        """Start a node in `zone` that owns no partitions yet, and return its name.
 
         `change([{"verb": "join", "node": name}])` then rebalances data onto it, in `site` if that
         is given. `set_replicas` for that site also joins it.
@@ -65,7 +66,7 @@ class ChangeableCluster(SimulatedCluster):
     def remove(
         self, *names: str, force: bool = False, discard: bool = False, timeout: Seconds = CHANGE_S
     ) -> None:
-        """Remove dead nodes from the ring. The remaining nodes re-replicate their partitions."""
+        """Remove dead nodes from the ring, with `force` and `discard` as in `LocalRing.remove`."""
         how = {"force": force, "discard": discard}
         self.change([{"verb": "remove", "node": name, **how} for name in names], timeout)
 

@@ -45,7 +45,10 @@ STORY_LINES = 60
 
 
 class Ring(ChangeableCluster, Clock):
-    """A simulated ring: `kill`, `partition`, `client` and the rest as in `dynamo.local`."""
+    """A ring of real nodes in virtual time. Its `seed` determines latencies and `faults`.
+
+    It has the members of `LocalRing`, such as the list `nodes`, except `url`, `url_of` and `path`.
+    """
 
     def __init__(
         self,
@@ -75,9 +78,7 @@ class Ring(ChangeableCluster, Clock):
     def __enter__(self) -> Self:
         if self._is_open:
             raise RuntimeError("this ring is open already")
-        self._is_open = True
-        self.open()
-        return self
+        return self.open()
 
     def __exit__(
         self,
@@ -88,6 +89,13 @@ class Ring(ChangeableCluster, Clock):
         if error is not None and not isinstance(error, KeyboardInterrupt | SystemExit):
             self.explain(error)
         self.close()
+
+    def open(self) -> Self:
+        """Start the nodes and begin injecting faults, unless the ring is open already."""
+        if not self._is_open:
+            self._is_open = True
+            super().open()
+        return self
 
     def close(self) -> None:
         """Reject further calls. A simulated ring holds no external resources."""
@@ -110,7 +118,7 @@ class Ring(ChangeableCluster, Clock):
         self.wait(lambda: self.world.now_ms >= until_ms)
 
     def wait(self, ready: Callable[[], bool]) -> None:
-        """Let virtual time pass until `ready()`, or give the turn to the others meanwhile."""
+        """Advance virtual time until `ready()`. Inside `run`, other functions run meanwhile."""
         self._check_open()
         scheduler = self._scheduler
         if scheduler is not None:
@@ -146,11 +154,7 @@ class Ring(ChangeableCluster, Clock):
             self.advance(0.02)
 
     def status(self) -> dict[str, Any]:
-        """{"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring", "sites", "lag"}.
-
-        `["lag"]["eu"]["us"]` is a number of seconds: us has every write from eu that is older. A
-        pair of sites is omitted while its lag is unknown.
-        """
+        """Return the state of the nodes and sites, with the fields of `LocalRing.status`."""
         self._check_open()
         if len(self.sites) > 1:  # a node measures the lag at the time of its latest step
             for name in self._responsive():
@@ -193,7 +197,7 @@ class Ring(ChangeableCluster, Clock):
         )
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
-        """An asyncio client, for coroutines that `run_async` runs."""
+        """An asyncio client with `via` and options as in `client`, for use inside `run_async`."""
         return self._async_client("kv", via, options)
 
     def _async_client(
@@ -277,13 +281,19 @@ class Ring(ChangeableCluster, Clock):
         """Run coroutine functions as `run` does, as tasks of an event loop in virtual time.
 
         Asyncio's gather, TaskGroup, timeout, sleep and queues all work. Threads and sockets do not,
-        because nothing outside the ring can wake the loop.
+        because nothing outside the ring can wake the loop. Call it from a plain function: inside a
+        running event loop, it raises RuntimeError.
         """
-        from dynamo.sim.harness.event_loop import VirtualLoop, run_all
+        from dynamo.sim.harness.event_loop import VirtualLoop, is_loop_running, run_all
 
         self._check_open()
         if self._scheduler is not None or self.loop is not None:
             raise RuntimeError("run_async() cannot be used inside a function that runs in the ring")
+        if is_loop_running():
+            raise RuntimeError(
+                "run_async() runs its own event loop: call it from a plain `def` test, not from a "
+                "coroutine"
+            )
         connect = partial(self._async_client, via=None, options=options)
         self.loop = VirtualLoop(self)
         try:
@@ -294,7 +304,7 @@ class Ring(ChangeableCluster, Clock):
     # --- failures ---------------------------------------------------------------------------------
 
     def story(self, key: str | bytes, bucket: str = "default", last: int = STORY_LINES) -> str:
-        """Return a key's recent history: client calls, faults and messages between nodes."""
+        """Return the `last` events of a key in `bucket`: calls, faults and messages of nodes."""
         return failure_report.of_key(self, failure_report.full(bucket, key), last)
 
     def explain(self, error: BaseException) -> None:

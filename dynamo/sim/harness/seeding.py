@@ -21,11 +21,7 @@ def chosen() -> int | None:
 
 
 def seeds(count: int, first: int = 0) -> list[int]:
-    """Return `count` consecutive seeds, or only DYNAMO_SEED if that is set.
-
-    for seed in dynamo.sim.seeds(50):
-        with dynamo.sim.Ring(seed=seed, faults="mild") as ring: ...
-    """
+    """Return `count` consecutive seeds from `first`, or only DYNAMO_SEED if that is set."""
     if type(count) is not int or count < 1:
         raise ConfigurationError(f"seeds takes a whole number of at least 1, not {count!r}")
     one = chosen()

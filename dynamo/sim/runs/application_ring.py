@@ -319,7 +319,7 @@ class SimulatedCluster:
             raise ConfigurationError(f"seed must be a whole number, not {seed!r}")
         self.seed = seed
         self.faults = faults
-        self.nodes = list(site_of)
+        self.nodes: list[str] = list(site_of)
         self.calls: list[tuple[int, str, Op, bool]] = []  # time, client, operation, finished
         self._plan = plan(faults)
         self._rng = random.Random(f"{seed}/stage")
@@ -382,11 +382,6 @@ class SimulatedCluster:
         until_ms = self.world.now_ms + round(seconds * 1000)
         while self.world.tick_until(until_ms):
             pass
-
-    def open(self) -> None:
-        """Start the nodes, let them connect, and begin injecting faults."""
-        self._start_all()
-        self._begin_faults()
 
     def _start_all(self) -> None:
         for name in self.nodes:

@@ -597,7 +597,7 @@ def in_turn(seed: int) -> Draw:
 
 
 def draw(seed: int, profile: str = "default") -> Draw:
-    """Return the scenario for a seed and profile."""
+    """Return the scenario for a seed and `profile`."""
     return PROFILES[profile](seed)
 
 

@@ -49,7 +49,12 @@ DRAIN_ROUNDS_MAX = 64  # a client may finish its current action, which for a sca
 
 @dataclass(slots=True)
 class Report:
-    """The result of one run."""
+    """The result of running the scenario `draw` in `world`, with its `violations`.
+
+    Equal runs have the same `digest`. `ops` counts client calls by outcome, `marks` the rare states
+    reached, and `retry_siblings` the siblings that retries explain. The run took `steps` steps and
+    `events` events in `simulated_ms`, and converged in `rested_ms`, or -1 if it did not.
+    """
 
     draw: Draw
     digest: str
@@ -83,7 +88,8 @@ def run(
 ) -> Report:
     """Run a seed or a scenario and check all invariants.
 
-    `tracing` computes the digest. `brief` stops at the first violation.
+    `logging` records events for `tell`. `tracing` computes the digest. `brief` stops at the first
+    violation.
     """
     scenario = draw(what) if isinstance(what, int) else what
     oracle = Oracle(scenario.cuts, brief)

@@ -35,7 +35,7 @@ Line = tuple[int, str, list[str], str]  # time, sender, receivers, text
 
 
 def tell(world: World, key: bytes, last: int = 80) -> str:
-    """Describe the last events for a full key before the first violation, oldest first."""
+    """Describe the `last` events for a full key before the first violation, oldest first."""
     timeline = _Timeline(world, key)
     lines = timeline.lines()
     shown = lines[-last:]
