@@ -75,19 +75,23 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     default_bucket = connection.options().bucket
 
     def state(request: Request) -> object:
-        more = {"demo": demo.state() if demo else None, "bucket": default_bucket}
-        return monitor.state(demo.events() if demo else ()) | more
-
-    def history(request: Request) -> object:
         window, allowed = request.query_params.get("window", ""), [*map(str, WINDOWS_S)]
-        if window not in allowed:
+        if window and window not in allowed:
             raise HttpError(400, f"window must be {join_words(allowed, 'or')} seconds")
-        return monitor.series(int(window), request.query_params.get("node"))
+        events, node = demo.events() if demo else (), request.query_params.get("node")
+        more = {"demo": demo.state() if demo else None, "bucket": default_bucket}
+        return monitor.state(events, int(window or 0), node) | more
 
     def listing(request: Request) -> object:
         query = request.query_params
         bucket, prefix = query.get("bucket") or default_bucket, query.get("prefix", "")
-        return keys.list_keys(connection, monitor.survey, bucket, prefix, query.get("after", ""))
+        after, only_groups = query.get("after", ""), query.get("show") == "groups"
+        return keys.list_keys(connection, monitor.survey, bucket, prefix, after, only_groups)
+
+    def rows(request: Request) -> object:
+        query = request.query_params
+        bucket, group = query.get("bucket") or default_bucket, query.get("group", "")
+        return keys.list_rows(connection, monitor.survey, bucket, group, query.get("after", ""))
 
     def key(request: Request) -> object:
         query = request.query_params
@@ -97,9 +101,9 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     api, buckets = partial(_api, connection, token), Buckets(connection)
     routes = [
         api("state", state),
-        api("history", history),
         api("buckets", lambda x: buckets.state(monitor.survey, "count" in x.query_params)),
         api("keys", listing),
+        api("rows", rows),
         api("key", key),
         *(_static(path) for path in STATIC.rglob("*") if path.suffix in MEDIA_TYPES),
     ]

@@ -99,7 +99,6 @@ def _reading(report: reports.Metrics, now_s: float) -> Sample:
     gauges = reading.gauges
     for name, family in (
         ("started", "process_start_time_seconds"),
-        ("hints", "dynamo_hints"),
         ("lag", "dynamo_oldest_unverified_arc_age_seconds"),
         ("free", "dynamo_disk_free_bytes"),
         ("size", "dynamo_disk_size_bytes"),
@@ -137,17 +136,25 @@ class History:
         self._readings: dict[str, Sample] = {}
         self._windows = {length_s: _Window(length_s) for length_s in WINDOWS_S}
 
-    def record(self, now_s: float, metrics: Mapping[str, reports.Metrics]) -> None:
-        """Add one poll. Nodes that are absent from it get a gap."""
+    def record(
+        self, now_s: float, metrics: Mapping[str, reports.Metrics], hints: Mapping[str, int]
+    ) -> None:
+        """Add one poll. Nodes that are absent from it get a gap.
+
+        `hints` are the counts by holder that the rest of the page shows. The metrics have other
+        counts, because they are cached and are fetched later.
+        """
         readings = {name: _reading(report, now_s) for name, report in metrics.items()}
         samples = {name: x.since(self._readings.get(name)) for name, x in readings.items()}
         self._readings = readings
+        for name, count in hints.items():
+            samples.setdefault(name, Sample()).gauges["hints"] = count
         if samples:
             total = Sample()
             for sample in samples.values():
                 total.add(sample)
             total.seconds = max(sample.seconds for sample in samples.values())
-            total.gauges["hints"] = sum(x.gauges.get("hints", 0) for x in samples.values())
+            total.gauges["hints"] = sum(hints.values())
             samples[RING] = total
         self.latest = {name: sample.point() for name, sample in samples.items()}
         for window in self._windows.values():

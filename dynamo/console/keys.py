@@ -1,4 +1,4 @@
-"""Key listings and the key inspector.
+"""Listings of keys and of a group's rows, and the key inspector.
 
 Values are sent as text, because JavaScript would round large integers.
 """
@@ -6,9 +6,12 @@ Values are sent as text, because JavaScript would round large integers.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from dynamo.admin import explain, key_view
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Unhealthy
 from dynamo.admin.key_view import KeyView, NodeVersion, Value
 from dynamo.admin.placement import encode_key
 from dynamo.admin.survey import Survey
@@ -19,17 +22,21 @@ from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
-from dynamo.client.formatting import entry_text, key_arg, size_text, value_text
+from dynamo.client.formatting import TEXT, entry_text, key_arg, key_text, size_text, value_text
 from dynamo.client.options import bucket_name
 from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import ScanParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
+from dynamo.core.values.crdt import CRDT_TAG
 
 PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
 SEARCH_S = 3.0
+GROUP_PAGE_ROWS = 25
+PREVIEW_CHARS = 200
 
 
 def _full_key(survey: Survey, bucket: str, group: str, key: str) -> bytes:
@@ -50,20 +57,34 @@ def _full_key(survey: Survey, bucket: str, group: str, key: str) -> bytes:
 
 
 def _entry(full: bytes) -> dict[str, str]:
-    """Return a key's label, and the arguments from which `_full_key` encodes it."""
+    """Return the label of a key or a group prefix, and the arguments that select it."""
     _, group, raw = groups.split(full)
+    if group and not raw:
+        return {"label": key_text(group), "group": key_arg(group)}
     key = sort_keys.decode(raw) if group else raw
     return {
         "label": entry_text(group or None, key),
         "group": key_arg(group),
-        "key": key_arg(key, bool(group)),
+        "key": key_arg(key, bool(group)) or TEXT,
     }
 
 
+@contextmanager
+def _raw_client(connection: AdminConnection, survey: Survey) -> Iterator[Raw]:
+    seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.replies)
+    with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
+        yield Raw(client)
+
+
 def list_keys(
-    connection: AdminConnection, survey: Survey, bucket: str, prefix: str, after: str
+    connection: AdminConnection,
+    survey: Survey,
+    bucket: str,
+    prefix: str,
+    after: str,
+    only_groups: bool = False,
 ) -> dict[str, object]:
-    """List the next keys for which any responding replica has a value.
+    """List the next keys and groups for which any responding replica has a value.
 
     Unlike a client's scan, this reads no values, so it does not repair the replicas that the user
     is about to inspect. It also returns in time when few keys match. Pages may overlap.
@@ -72,18 +93,21 @@ def list_keys(
     match = _full_key(survey, bucket, "", prefix) if prefix else head
     partition, start = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = survey.ring.partitions, time.monotonic() + SEARCH_S
-    keys: set[bytes] = set()
+    keys: set[bytes] = set()  # plain keys and group prefixes
     skipped, window = 0, 1
-    seeds = ",".join(str(survey.ring.nodes[name]) for name in survey.replies)
-    with connect(f"dynamo://{seeds}", key=connection.options().key) as client:
+    with _raw_client(connection, survey) as raw:
         while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
             starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
                 partition: start
             }
-            for pages in _pages(Raw(client), survey, match, starts, connection.query_timeout):
+            for pages in _pages(raw, survey, match, starts, connection.query_timeout):
                 skipped += not pages
-                keys.update(key for page in pages for key in page.keys)
-                start = min((page.upto for page in pages if page.upto), default=b"")
+                for key in (key for page in pages for key in page.keys):
+                    if groups.is_grouped(key):
+                        keys.add(groups.prefix_of(key))
+                    elif not only_groups:
+                        keys.add(key)
+                start = _past_group(_next_start(pages), match, keys, partitions)
                 partition += not start
                 if start or len(keys) >= PAGE_KEYS:
                     break
@@ -95,6 +119,75 @@ def list_keys(
         else None,
         "searched": partition / partitions,
         "skipped": skipped,
+    }
+
+
+def _next_start(pages: list[m.ScanIs]) -> bytes:
+    """Return the storage key up to which all replicas have listed, or b"" at the end."""
+    return min((page.upto for page in pages if page.upto), default=b"")
+
+
+def _past_group(start: bytes, match: bytes, listed: set[bytes], partitions: int) -> bytes:
+    """Move a cursor past the rest of a group that is already listed or does not match."""
+    full = full_key_of(start)
+    if groups.is_grouped(full):
+        prefix = groups.prefix_of(full)
+        if prefix in listed or not groups.matches(full, match):
+            return ring.storage_key(prefix, partitions) + sort_keys.END
+    return start
+
+
+def list_rows(
+    connection: AdminConnection, survey: Survey, bucket: str, group: str, after: str
+) -> dict[str, object]:
+    """Return the rows of a group that follow the sort key `after`, in order. Repairs nothing."""
+    if not group:
+        raise KeyInvalid("enter the name of a group", key=group)
+    full, partitions = _full_key(survey, bucket, group, after), survey.ring.partitions
+    prefix, partition = groups.prefix_of(full), ring.partition_of(full, partitions)
+    start = ring.storage_key(full if after else prefix, partitions)
+    replicas = {x: survey.replies[x] for x in survey.ring.owners[partition] if x in survey.replies}
+    deadline = time.monotonic() + SEARCH_S
+    rows: list[dict[str, object]] = []
+    with _raw_client(connection, survey) as raw:
+        while start and time.monotonic() < deadline:
+            (pages,) = _pages(raw, survey, prefix, {partition: start}, connection.query_timeout)
+            if not pages:
+                raise Unhealthy("no replica of this group responded")
+            start = _next_start(pages)
+            for key in sorted({key for page in pages for key in page.keys}):
+                if start and key > full_key_of(start):
+                    break
+                if len(rows) == GROUP_PAGE_ROWS or (rows and time.monotonic() > deadline):
+                    return {"rows": rows, "partition": partition, "after": rows[-1]["key"]}
+                view = explain.inspect(connection, survey._replace(replies=replicas), key)
+                rows.append(_row(key, view))
+    last = _entry(full_key_of(start))["key"] if start else None
+    return {"rows": rows, "partition": partition, "after": last}
+
+
+def _row(full: bytes, view: KeyView) -> dict[str, object]:
+    newest = next(iter(view.shown), None)
+    return {
+        "label": key_text(sort_keys.decode(groups.split(full).key), grouped=True),
+        "key": _entry(full)["key"],
+        "text": _preview(newest) if newest and not newest.truncated else None,
+        "size": newest and size_text(newest.size),
+        "written": newest and newest.stamp_ms / 1000,
+        **_condition(view),
+    }
+
+
+def _preview(value: Value) -> str:
+    return value_text(explain.decoded(value), PREVIEW_CHARS)
+
+
+def _condition(view: KeyView) -> dict[str, object]:
+    """Return whether the replicas agree, and how many siblings the application has to resolve."""
+    merges = all(value.payload.startswith(CRDT_TAG) for value in view.shown)
+    return {
+        "converged": all(version.current for version in view.versions if version.is_replica),
+        "conflict": len(view.shown) if len(view.shown) > 1 and not merges else 0,
     }
 
 
@@ -140,11 +233,10 @@ def inspect(
     """Return what `dynamo explain` shows."""
     full = _full_key(survey, bucket, group, key)
     view = explain.inspect(connection, survey, full)
-    replicas = [version for version in view.versions if version.is_replica]
     return {
         "label": _entry(full)["label"],
         "headline": key_view.headline(view),
-        "converged": all(version.current for version in replicas),
+        **_condition(view),
         "partition": view.partition,
         "values": [_value(view, value) for value in view.values],
         "nodes": [_node_version(view, version) for version in view.versions if version.role],

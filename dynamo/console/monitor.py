@@ -8,13 +8,16 @@ import time
 from collections.abc import Iterable
 from typing import Self
 
+from dynamo.admin.changes import serving_nodes
 from dynamo.admin.client import AdminClient
 from dynamo.admin.health.collect import collect_all
 from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.suggest import error_message
 from dynamo.admin.survey import Survey
+from dynamo.admin.tasks import list_tasks
 from dynamo.client.errors import DynamoError
-from dynamo.console.history import History
+from dynamo.console.changes import ChangeTracker
+from dynamo.console.history import WINDOWS_S, History
 from dynamo.console.snapshot import problems, snapshot
 from dynamo.console.timeline import Event, Timeline
 
@@ -37,6 +40,8 @@ class Monitor:
         self._lock = threading.Lock()
         self._history = History()
         self._timeline = Timeline()
+        self._changes = ChangeTracker()
+        self._started_s = time.time()
         self._snapshot: dict[str, object] = {}
         self._updated_s = 0.0
         self._error = ""
@@ -58,13 +63,18 @@ class Monitor:
         inputs = collect_all(self.connection)
         if not inputs.survey.replies:
             raise self.connection.unreachable(map(str, inputs.survey.ring.nodes.values()))
-        lag = measure_lag(self.connection, inputs.survey)
+        survey = inputs.survey
+        contacts = serving_nodes(survey.ring.nodes, inputs.membership.views)
+        tasks = list_tasks(self.connection, contacts[0]) if contacts else []
+        lag = measure_lag(self.connection, survey)
+        hints = {name: sum(reply["hints"].values()) for name, reply in survey.replies.items()}
         now_s, current = time.time(), problems(inputs)
         with self._lock:
-            self._history.record(now_s, inputs.metrics)
-            self._timeline.record(now_s, inputs.survey, current)
+            self._history.record(now_s, inputs.metrics, hints)
+            self._timeline.record(now_s, inputs, current, tasks)
             self._snapshot = snapshot(inputs, current, self._history.latest, lag)
-            self.survey, self._updated_s, self._error = inputs.survey, now_s, ""
+            self._snapshot["progress"] = self._changes.record(now_s, inputs, tasks)
+            self.survey, self._updated_s, self._error = survey, now_s, ""
 
     def _run(self) -> None:
         cpu_s = 0.0
@@ -82,20 +92,26 @@ class Monitor:
                 log.exception("polling the ring failed")
             with self._lock:
                 self._error = error_message(error) or type(error).__name__
-                self._history.record(time.time(), {})
+                self._history.record(time.time(), {}, {})
                 self._timeline.lose(time.time())
 
-    def state(self, more_events: Iterable[Event] = ()) -> dict[str, object]:
-        """Return the last good snapshot. `error` says why it is out of date, if it is."""
+    def state(
+        self, more_events: Iterable[Event] = (), window_s: int = 0, node: str | None = None
+    ) -> dict[str, object]:
+        """Return the last good snapshot. `error` says why it is out of date, if it is.
+
+        It includes the history of `node` or of all nodes, so that a page needs only one request.
+        By default, the window is the shortest one that has the whole history.
+        """
         with self._lock:
+            now_s = time.time()
+            covering = (x for x in WINDOWS_S if x >= now_s - self._started_s)
+            window_s = window_s or next(covering, WINDOWS_S[-1])
             events = sorted([*self._timeline.events, *more_events], key=lambda event: event.at)
             return self._snapshot | {
                 "updated": self._updated_s,
                 "error": self._error,
                 "events": events[::-1],
+                "ongoing": [*self._timeline.ongoing],
+                "history": self._history.series(now_s, window_s, node),
             }
-
-    def series(self, window_s: int, node: str | None) -> dict[str, object]:
-        """Return the metrics of one node or of all nodes (see `History.series`)."""
-        with self._lock:
-            return self._history.series(time.time(), window_s, node)

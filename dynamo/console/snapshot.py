@@ -7,17 +7,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+from dynamo.admin import suggest
+from dynamo.admin.changes import describe_change
 from dynamo.admin.health import checks
 from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.admin.health.link_checks import SLOW_MS
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.links import link_summary
+from dynamo.admin.membership import Membership
 from dynamo.admin.site_lag import SiteLag
 from dynamo.admin.status import status_json
 from dynamo.admin.survey import Survey
 from dynamo.admin.transfers import transfer_rows
 from dynamo.client.formatting import natural_order
 from dynamo.console.history import RING, Point
+from dynamo.core.base import reports
 from dynamo.core.base.messages import SERVING
 
 MATRIX_NODES_MAX = 64
@@ -35,13 +39,30 @@ class Problem:
 
 
 def problems(inputs: CheckInput) -> list[Problem]:
-    """Return all findings, worst first."""
+    """Return all findings, worst first, worded for the page."""
     result = []
-    for check, findings in checks.findings(inputs).items():
+    for check, findings in checks.findings(_with_surveyed_hints(inputs)).items():
         for finding in findings:
             nodes = tuple(name for name in finding.nodes if name in inputs.survey.ring.nodes)
-            result.append(Problem(check, nodes, finding))
+            what, why, fix = map(_for_browser, (finding.what, finding.why, finding.fix))
+            if inputs.membership.running and what == inputs.membership.change_text():
+                what = "a ring change is in progress"  # its progress bar has the numbers
+            result.append(Problem(check, nodes, finding._replace(what=what, why=why, fix=fix)))
     return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
+
+
+def _for_browser(text: str) -> str:
+    return text.replace("this command", "the console").replace("run the command", "run the console")
+
+
+def _with_surveyed_hints(inputs: CheckInput) -> CheckInput:
+    """Replace the counts of the later hints query with those that the rest of the page shows."""
+    hints: dict[str, reports.Hints] = {}
+    for name, reply in inputs.hints.items():
+        counts = inputs.survey.replies[name]["hints"]
+        queues = [x | {"count": counts[x["home"]]} for x in reply["hints"] if counts.get(x["home"])]
+        hints[name] = reply | {"hints": queues}
+    return inputs._replace(hints=hints)
 
 
 def snapshot(
@@ -63,14 +84,41 @@ def snapshot(
             segments = _segments(site, inputs.membership.moving_among(site.ring.nodes.keys()))
             result["sites"][index] |= {"segments": segments, "under_replicated": len(below)}
     return result | {
+        "message": _for_browser(result["message"]),
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.unavailable,
         "under_replicated": len(under_replicated),
         "segments": _segments(survey, inputs.membership.moving),
-        "transfers": list(islice(transfer_rows(inputs.transfers), TRANSFERS_MAX)),
+        "transfers": _copies(inputs.transfers),
+        **_pending_changes(inputs.membership),
         "matrix": _matrix(survey, current),
+    }
+
+
+def _copies(replies: dict[str, reports.Transfers]) -> list[tuple[str, ...]]:
+    """List the partitions whose data is being copied, without the other steps of the protocol."""
+    copies = (
+        (partition, nodes.removeprefix("– "), rows, size, elapsed)
+        for action, partition, nodes, _, rows, size, elapsed in transfer_rows(replies)
+        if action == "copy" and size != "–"
+    )
+    return list(islice(copies, TRANSFERS_MAX))
+
+
+def _pending_changes(membership: Membership) -> dict[str, object]:
+    """Describe the staged changes, and the nodes that have not joined."""
+    staged = {x for change in membership.staged for x in (change["node"], change.get("by"))}
+    unjoined = [
+        {field: membership.members[name].get(field) for field in ("node", "address", "state")}
+        | {"next": "" if name in staged else suggest.command("cluster join", name)}
+        for name in membership.unjoined
+    ]
+    return {
+        "staged": [*map(describe_change, membership.staged)],
+        "staged_next": ", then ".join(map(suggest.command, ("cluster plan", "cluster commit"))),
+        "unjoined": unjoined,
     }
 
 

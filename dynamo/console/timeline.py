@@ -1,27 +1,54 @@
-"""Events, derived from the differences between consecutive polls."""
+"""Events, derived from the differences between consecutive polls.
+
+Related events form a group, such as a node's failure, its hints and its recovery. An event joins
+a recent or ongoing group that concerns one of the same nodes. A warning, which may stay for weeks,
+has a group of its own.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import count
 
-from dynamo.admin.health.findings import CRITICAL, DEGRADED
+from dynamo.admin.changes import describe_change
+from dynamo.admin.health.checks import CHECKS
+from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, CheckInput
 from dynamo.admin.survey import Survey
-from dynamo.client.formatting import plural
+from dynamo.admin.tasks import RUNNING, task_nodes
+from dynamo.client.formatting import join_words, plural
+from dynamo.console.changes import task_title
 from dynamo.console.snapshot import Problem
+from dynamo.core.base import reports
 
 EVENTS_MAX = 500
-BRIEF_S = 3.0  # a finding that clears within this time gets one event at most
+BRIEF_S = 3.0  # a harmless finding that clears within this time is omitted
+RELATED_S = 30.0  # a group that is not ongoing accepts events for this long after its last one
+OK_TEXTS = {check.name: check.ok_text for check in CHECKS}
+TASK_EVENTS = {
+    RUNNING: ("info", "started"),
+    "done": ("good", "finished"),
+    "aborted": ("warn", "aborted"),
+    "superseded": ("info", "superseded"),
+}
+
+Subject = tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class Event:
-    """`at` is a Unix time, and `kind` is "info", "good", "warn" or "bad"."""
+    """`at` is a Unix time, and `kind` is "info", "good", "warn" or "bad".
+
+    Related events have the same `group`, unless it is 0. `change` marks those of ring changes.
+    """
 
     at: float
     kind: str
     text: str
     nodes: tuple[str, ...] = ()
+    group: int = 0
+    change: bool = False
 
 
 class Timeline:
@@ -29,47 +56,113 @@ class Timeline:
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._now_s = 0.0
+        self._group_ids = count(1)
+        self._groups: dict[int, tuple[float, set[str]]] = {}  # last active, and nodes concerned
         self._uptimes_ms: dict[str, int] = {}
-        self._open: dict[tuple[str, ...], list[Problem]] = {}
-        self._first: dict[tuple[str, ...], Event] = {}  # the event that opened each subject
-        self._lost = False
+        self._open: dict[Subject, list[Problem]] = {}
+        self._first: dict[Subject, Event] = {}  # the event that opened each ongoing subject
+        self._task_states: dict[str, str] = {}
+        self._pending: set[str] = set()  # the events of staged changes and unjoined nodes
+
+    @property
+    def ongoing(self) -> set[int]:
+        """The groups with a finding or a task that has not ended."""
+        return {event.group for event in self._first.values()}
 
     def lose(self, now_s: float) -> None:
         """Record a poll that failed."""
-        if not self._lost:
-            self.events.append(Event(now_s, "bad", "Lost contact with the ring"))
-        self._lost = True
+        self._now_s = now_s
+        if ("lost",) not in self._first:
+            group = next(self._group_ids)
+            self._first["lost",] = self._add("bad", "Lost contact with the ring", (), group)
 
-    def record(self, now_s: float, survey: Survey, problems: list[Problem]) -> None:
+    def record(
+        self,
+        now_s: float,
+        inputs: CheckInput,
+        problems: list[Problem],
+        tasks: Sequence[reports.Task] = (),
+    ) -> None:
         """Record a poll that succeeded."""
-        if self._lost:
-            self.events.append(Event(now_s, "good", "Reconnected to the ring"))
-        self._lost = False
-        self._members(now_s, survey)
-        self._problems(now_s, problems)
+        self._now_s, ongoing, is_first = now_s, self.ongoing, not self._uptimes_ms
+        self._groups = {
+            group: (active_s, nodes)
+            for group, (active_s, nodes) in self._groups.items()
+            if group in ongoing or now_s - active_s < RELATED_S
+        }
+        if lost := self._first.pop(("lost",), None):
+            self._add("good", "Reconnected to the ring", (), lost.group)
+        if is_first:
+            text = f"Started monitoring {plural(len(inputs.survey.ring.nodes), 'node')}"
+            self.events.append(Event(now_s, "info", text))
+        self._pending_changes(inputs)
+        self._tasks(tasks, is_first)
+        self._members(inputs.survey)
+        self._problems(inputs.survey, problems)
 
-    def _members(self, now_s: float, survey: Survey) -> None:
+    def _add(
+        self, kind: str, text: str, nodes: Iterable[str], group: int = 0, change: bool = False
+    ) -> Event:
+        """Add an event to `group`, or by default to that of related events."""
+        nodes = tuple(nodes)
+        if not group:
+            names = set(nodes or [""])  # "" stands for the ring as a whole
+            related = (x for x, (_, others) in self._groups.items() if names & others)
+            group = max(related, default=0) or next(self._group_ids)
+            self._groups.setdefault(group, (0.0, set()))[1].update(names)
+        if group in self._groups:
+            self._groups[group] = self._now_s, self._groups[group][1]
+        event = Event(self._now_s, kind, text, nodes, group, change)
+        if not self.events or self.events[-1] != event:
+            self.events.append(event)
+        return event
+
+    def _pending_changes(self, inputs: CheckInput) -> None:
+        membership = inputs.membership
+        if not membership.views:
+            return
+        pending = {f"{x} was discovered, and has not joined": [x] for x in membership.unjoined}
+        for change in membership.staged:
+            nodes = [x for x in (change["node"], change.get("by")) if x in membership.members]
+            pending[f"Change staged: {describe_change(change)}"] = [*map(str, nodes)]
+        for text, names in pending.items():
+            if text not in self._pending:
+                self._add("info", text, names, change=True)
+        self._pending = {*pending}
+
+    def _tasks(self, tasks: Sequence[reports.Task], is_first: bool) -> None:
+        if not tasks:  # the node that was asked may not have responded
+            return
+        before, self._task_states = self._task_states, {x["task"]: x["state"] for x in tasks}
+        for task in reversed(tasks):
+            name, state = task["task"], task["state"]
+            if before.get(name) == state or (is_first and state != RUNNING):
+                continue
+            kind, verb = ("info", "in progress") if is_first else TASK_EVENTS[state]
+            first = self._first.pop(("task", name), None)
+            text = f"Change {verb}: {task_title(task)}"
+            event = self._add(kind, text, task_nodes(task), first.group if first else 0, True)
+            if state == RUNNING:
+                self._first["task", name] = event
+        for name in before.keys() - self._task_states.keys():
+            self._first.pop(("task", name), None)
+
+    def _members(self, survey: Survey) -> None:
         before = self._uptimes_ms
         after = self._uptimes_ms = {
             name: survey.replies[name]["up_ms"] if name in survey.replies else before.get(name, 0)
             for name in survey.ring.nodes
         }
-        if not before:
-            text = f"Started monitoring {plural(len(after), 'node')}"
-            self.events.append(Event(now_s, "info", text))
-            return
-        for name in before | after:
+        for name in before and before | after:
             if name not in before:
-                change = "joined the ring"
+                self._add("info", f"{name} became a member", [name], change=True)
             elif name not in after:
-                change = "left the ring"
+                self._add("info", f"{name} is no longer a member", [name], change=True)
             elif after[name] < before[name]:
-                change = "restarted"
-            else:
-                continue
-            self.events.append(Event(now_s, "info", f"{name} {change}", (name,)))
+                self._add("info", f"{name} restarted", [name])
 
-    def _problems(self, now_s: float, problems: list[Problem]) -> None:
+    def _problems(self, survey: Survey, problems: list[Problem]) -> None:
         """Report new and resolved findings.
 
         A finding's text contains counts and ages that change with every poll. Findings are
@@ -78,23 +171,48 @@ class Timeline:
         before, self._open = self._open, {}
         for problem in problems:
             finding = problem.finding
-            subject = (problem.check, *(() if finding.transient else problem.nodes))
+            if finding.level == CHANGING:  # `_tasks` reports these
+                continue
+            is_shared = finding.transient and problem.check != "nodes"
+            subject = (problem.check, *(() if is_shared else problem.nodes))
             self._open.setdefault(subject, []).append(problem)
             if all(finding.fix != old.finding.fix for old in before.get(subject, ())):
+                group = self._first[subject].group if subject in self._first else 0
+                if not group and finding.level == HEALTHY:
+                    group = next(self._group_ids)
                 kind = "bad" if finding.level in (DEGRADED, CRITICAL) else "warn"
-                self.events.append(Event(now_s, kind, finding.what, problem.nodes))
-                self._first.setdefault(subject, self.events[-1])
+                event = self._add(kind, _opening_text(problem), problem.nodes, group)
+                self._first.setdefault(subject, event)
         for subject, (old, *_) in before.items():
             if subject not in self._open:
-                self._clear(now_s, self._first.pop(subject), old)
+                self._clear(survey, self._first.pop(subject), old)
 
-    def _clear(self, now_s: float, first: Event, last: Problem) -> None:
-        is_brief = now_s - first.at < BRIEF_S and first.text == last.finding.what
-        if not is_brief or first not in self.events:
-            # A node that stops responding also stops reporting its problems, so this does not
-            # claim that the cause was fixed.
-            self.events.append(Event(now_s, "good", f"Cleared: {last.finding.what}", last.nodes))
+    def _clear(self, survey: Survey, first: Event, last: Problem) -> None:
+        is_brief = self._now_s - first.at < BRIEF_S and first.kind != "bad"
+        if is_brief and last.finding.transient and first in self.events:
+            self.events.remove(first)
             return
-        self.events.remove(first)
-        if not last.finding.transient:
-            self.events.append(Event(first.at, "warn", f"Briefly: {first.text}", first.nodes))
+        # A node that stops responding also stops reporting its problems.
+        kind, text = "info", f"No longer reported: {_opening_text(last)}"
+        if last.check == "nodes" and len(last.nodes) == 1:
+            if last.nodes[0] not in survey.ring.nodes:
+                return
+            if survey.state(last.nodes[0]) == "up":
+                kind, text = "good", f"{last.nodes[0]} is up"
+        elif not survey.silent and all(check != last.check for check, *_ in self._open):
+            kind, text = "good", _capitalized(OK_TEXTS[last.check])
+        self._add(kind, text, last.nodes or first.nodes, first.group)
+
+
+def _opening_text(problem: Problem) -> str:
+    """Describe a finding. Counts that change quickly would contradict those beside the event."""
+    finding, nodes = problem.finding, problem.nodes
+    if nodes and finding.transient and problem.check == "hints":
+        return f"Hints are pending for {join_words(nodes)}"
+    if nodes and finding.transient and problem.check == "comparing":
+        return f"{join_words(nodes)} {'are' if nodes[1:] else 'is'} syncing with other replicas"
+    return finding.what if finding.what.startswith(finding.nodes) else _capitalized(finding.what)
+
+
+def _capitalized(text: str) -> str:
+    return text[:1].upper() + text[1:]

@@ -148,7 +148,7 @@ class DemoController:
         counts = self._demo_ring.traffic.counts()
         passed = not counts.wrong and not self._lost
         text = f"{counts.writes:,} writes were acknowledged; " + (
-            "no verified write was lost." if passed else "SOME WERE LOST."
+            "the checks found none lost." if passed else "SOME WERE LOST."
         )
         if path is None:
             return passed, f"{text} The nodes were stopped and their data deleted."

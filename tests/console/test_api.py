@@ -9,6 +9,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.web.serving import LOOPBACK, listen
+from tests.gateway.test_command import secure  # noqa: F401
 from tests.support.commands import run_text
 from tests.support.http_client import fetch
 from tests.support.serving import served
@@ -42,7 +43,16 @@ def listing(link, **query):
     return entries
 
 
-@pytest.mark.parametrize("path", ["state", "history", "buckets", "keys", "key"])
+def rows_of(link, **query):
+    rows, after = [], ""
+    while after is not None:
+        page = api(link, "rows", after=after, **query).json()
+        rows += page["rows"]
+        after = page["after"]
+    return rows
+
+
+@pytest.mark.parametrize("path", ["state", "buckets", "keys", "rows", "key"])
 def test_every_route_requires_the_token_and_is_read_only(link, path):
     assert fetch(link, f"/api/{path}").status == 401
     assert api(link + "é", path).status == 401
@@ -59,13 +69,16 @@ def test_only_the_page_is_served(link):
 @pytest.mark.parametrize(
     ("path", "query"),
     [
-        ("history", {"window": "1"}),
+        ("state", {"window": "1"}),
         ("key", {}),
         ("key", {"key": "b64:!"}),
         ("key", {"key": "k" * 5000}),
         ("key", {"key": "k", "bucket": "b" * 129}),
         ("key", {"key": "k", "group": "g" * 256}),
         ("key", {"key": "int:x", "group": "g"}),
+        ("rows", {}),
+        ("rows", {"group": "g" * 256}),
+        ("rows", {"group": "g", "after": "int:x"}),
         ("keys", {"after": "é"}),
         ("keys", {"bucket": "b" * 300}),
     ],
@@ -76,14 +89,16 @@ def test_invalid_input_is_a_client_error(link, path, query):
 
 def test_every_listed_key_can_be_inspected(ring, link):
     plain = ["a/../b", "b64:x", b"\xff\x00", "two\nlines", "é &#+", "int:5"]
-    grouped = [5, "5", "int:5", b"\xff"]
+    grouped = [5, "", "5", "int:5", b"\xff"]
     with ring.client(w="all") as kv:
         bucket = kv.bucket("odd")
         for view, names in ((bucket, plain), (bucket.group("ada"), grouped)):
             view.put_many(dict.fromkeys(names, 2**63 - 1))
     entries = listing(link, bucket="odd")
-    assert len(entries) == len(plain) + len(grouped)
-    for entry in entries.values():
+    assert entries.pop("ada") == {"group": "ada"}
+    rows = [{"group": "ada", "key": x["key"]} for x in rows_of(link, bucket="odd", group="ada")]
+    assert (len(entries), len(rows)) == (len(plain), len(grouped))
+    for entry in [*entries.values(), *rows]:
         result = api(link, "key", bucket="odd", **entry).json()
         assert [value["text"] for value in result["values"]] == ["9223372036854775807"]
         assert [node["has"] for node in result["nodes"]] == [[0]] * 3
@@ -98,13 +113,71 @@ def test_listings_and_counts_cover_several_pages(ring, link):
         bucket.put_many({f"k{i}": i for i in range(200)})
         bucket.group("g").put_many({i: i for i in range(600)})  # all in one partition
         del bucket["k19"]
-    assert len(listing(link, bucket="many")) == 799
+    assert set(listing(link, bucket="many")) == {"g", *(f"k{i}" for i in range(200))} - {"k19"}
     assert set(listing(link, bucket="many", prefix="k19")) == {f"k19{i}" for i in range(10)}
     result = api(link, "buckets", count=1).json()
     while result["counting"]:
         time.sleep(0.05)
         result = api(link, "buckets").json()
     assert {x["name"]: x["keys"] for x in result["buckets"]}["many"] == 799
+
+
+@pytest.mark.thorough
+def test_all_groups_are_listed_and_rows_are_in_order(ring, link):
+    with ring.client(w="all") as kv:
+        bucket = kv.bucket("chat")
+        bucket["plain"] = 1
+        for number in range(120):
+            bucket.group(f"room{number}").put_many(
+                dict.fromkeys(range(300 if number < 8 else 1), 0)
+            )
+        group = bucket.group("ordered")
+        group.put_many({i: f"text {i}" for i in range(-5, 700)})
+        for i in range(30, 650):  # several of a node's pages have only tombstones
+            del group[i]
+        kv.bucket("other").group("foreign").put_many(dict.fromkeys(range(300), 0))
+    expected = {"ordered", *(f"room{number}" for number in range(120))}
+    assert set(listing(link, bucket="chat", show="groups")) == expected
+    assert len(listing(link, bucket="chat", prefix="room11")) == 11
+    assert [(x["key"], x["text"]) for x in rows_of(link, bucket="chat", group="ordered")] == [
+        (f"int:{i}", f"text {i}") for i in (*range(-5, 30), *range(650, 700))
+    ]
+    assert rows_of(link, bucket="chat", group="absent") == []
+
+
+def test_only_siblings_that_need_resolving_are_a_conflict(ring, link):
+    with ring.client(w="all") as kv:
+        group = kv.bucket("conflicts").group("g")
+        for key, value in ("a1", "b1", "b2"):
+            group.put(key, value, context=None)
+    rows = rows_of(link, bucket="conflicts", group="g")
+    assert [(x["conflict"], x["converged"]) for x in rows] == [(0, True), (2, True)]
+    assert api(link, "key", bucket="conflicts", group="g", key="b").json()["conflict"] == 2
+
+
+@pytest.mark.thorough
+def test_concurrent_increments_are_not_a_conflict():
+    with dynamo.local(nodes=3) as ring, served("console", "--url", ring.url) as link:
+        ring.partition(["n1"], ["n2", "n3"])
+        for name in ("n1", "n2"):
+            with ring.client(via=name, w=1, r=1) as kv:
+                kv.counter("visits").increment()
+        result = api(link, "key", key="visits").json()
+        assert (len(result["values"]), result["conflict"], result["converged"]) == (2, 0, False)
+
+
+@pytest.mark.thorough
+def test_browsing_is_limited_to_what_the_access_key_may_read(secure, tmp_path):  # noqa: F811
+    env, run = secure
+    run("keys new viewer --allow metrics --allow read:chat/open")
+    for group in ("open", "private"):
+        run(f"put int:1 hello -b chat --group {group}")
+    with served("console", env=env | {"DYNAMO_KEY": str(tmp_path / "viewer.key")}) as link:
+        assert set(listing(link, bucket="chat", prefix="open")) == {"open"}
+        assert [row["text"] for row in rows_of(link, bucket="chat", group="open")] == ["hello"]
+        assert api(link, "keys", bucket="chat", show="groups").status == 403
+        assert api(link, "rows", bucket="chat", group="private").status == 403
+        assert api(link, "key", bucket="chat", group="private", key="int:1").status == 403
 
 
 @pytest.mark.parametrize(
@@ -118,7 +191,7 @@ def test_invalid_options(capsys, args):
 @pytest.mark.parametrize("args", ["console", "demo --web"])
 def test_commands_explain_a_missing_extra(capsys, monkeypatch, args):
     monkeypatch.setitem(sys.modules, "starlette", None)
-    assert 'pip install ".[web]"' in run_text(capsys, *args.split(), code=exits.FAILED)[1]
+    assert "dynamo-ring[web]" in run_text(capsys, *args.split(), code=exits.FAILED)[1]
 
 
 def test_the_console_does_not_start_without_a_ring(capsys):

@@ -10,6 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 import dynamo
+import dynamo.admin
 from dynamo.admin.connection import AdminConnection
 from tests.support import wheel
 from tests.support.browser import WAIT_MS, chromium, press, region
@@ -20,6 +21,11 @@ from tests.support.serving import served
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
 
 MARKUP = "<script>window.ran = 1</script><img src=x onerror='window.ran = 1'>"
+# The demo's totals of pending hints: over the nodes, in the chart's legend and under "Health".
+HINT_TOTALS = r"""() =>
+  [".network .tile > .note", ".demo .legend strong", ".health div:nth-child(3) dd"]
+  .map((selector) => [...document.querySelectorAll(selector)]
+    .reduce((sum, each) => sum + Number(each.textContent.replace(/\D/g, "")), 0))"""
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +98,7 @@ def test_the_whole_demo_by_keyboard(page, installed):
         expect(demo.locator(".trials .good")).to_contain_text("20 of 20 succeeded")
         expect(carts).to_have_text(["tea, milk", "tea, jam", "tea, jam"])
         assert_fits(page)
+        assert len(set(page.evaluate(HINT_TOTALS))) == 1
         follow(page, "Inspect cart:7")
         expect(region(page, "Siblings").locator("pre")).to_have_count(2)
         expect(region(page, "Replicas").get_by_text("stale")).to_have_count(3)
@@ -145,6 +152,21 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
     expect(findings.get_by_text(command, exact=True)).to_have_count(1)
     expect(page.locator(".ring path.bad")).to_have_text("n5")
 
+    follow(page, "Events")
+    timeline = region(page, "Timeline")
+    page.get_by_label("Node").select_option("n5")
+    expect(timeline).not_to_contain_text("n2 is slow")
+    expect(timeline).to_contain_text("n5 is down")
+    page.get_by_label("Type").select_option("Ring changes")
+    expect(timeline).to_contain_text("No matching events")
+    follow(page, "Events")
+    expect(page.get_by_label("Type")).to_have_value("")
+    page.get_by_label("Text").fill("CANNOT REACH")
+    page.keyboard.press("Enter")
+    expect(timeline).not_to_contain_text("n5 is down")
+    expect(timeline).to_contain_text("n1 and n4 cannot reach each other")
+    follow(page, "Overview")
+
     for name in ("n1", "n2", "n3", "n4"):
         ring.kill(name)
     expect(page.get_by_role("alert")).to_contain_text("Lost contact with the ring")
@@ -165,6 +187,7 @@ def test_markup_in_keys_and_values_is_text(page, ring):
     follow(page, MARKUP)
     expect(region(page, "Siblings").get_by_text(MARKUP, exact=True)).to_be_visible()
     expect(region(page, "Summary").locator("h2")).to_have_text(MARKUP)
+    expect(region(page, "Summary").locator(".badge")).to_have_text(["conflict: 2 siblings"])
     assert page.locator("main script, main img").count() == 0
     assert page.evaluate("window.ran") is None
     assert_fits(page)
@@ -177,13 +200,54 @@ def test_markup_in_keys_and_values_is_text(page, ring):
 
 
 @pytest.mark.thorough
+def test_a_group_is_browsed_in_order_and_a_join_is_followed(page, installed):
+    with (
+        dynamo.local(nodes=3, transfer_bytes_per_s=100_000) as ring,
+        dynamo.admin.connect(ring.url) as admin,
+        served("console", "--url", ring.url, "--interval", "1s", **installed) as link,
+    ):
+        with ring.client(w="all") as kv:
+            kv.put_many({f"k{i}": "x" * 2000 for i in range(300)})
+            kv.bucket("chat").group(MARKUP).put_many(dict.fromkeys([*range(30), MARKUP], MARKUP))
+        page.goto(link)
+        follow(page, "Buckets")
+        follow(page, "chat")
+        follow(page, MARKUP)
+        keys = region(page, "Rows").locator("tbody a")
+        expect(keys).to_have_text([f"int:{i}" for i in range(25)])
+        assert_fits(page)
+        follow(page, "Next page")
+        expect(keys).to_have_text([*(f"int:{i}" for i in range(25, 30)), MARKUP])
+        assert page.locator("main script, main img").count() == 0
+        follow(page, "int:27")
+        expect(region(page, "Value").locator("pre")).to_have_text(MARKUP)
+
+        follow(page, "Overview")
+        changes = region(page, "Ring changes")
+        name = ring.add_node()
+        expect(changes).to_contain_text("n4not joined")
+        admin.join(name)
+        expect(changes).to_contain_text("join n4staged")
+        admin.commit(admin.plan())
+        expect(changes).to_contain_text(re.compile(r"KiB of about \d+ KiB copied.*About .* left"))
+        expect(changes.get_by_role("progressbar", name="n4 joins")).to_have_count(1)
+        expect(changes).not_to_contain_text("propose")
+        assert_fits(page)
+        expect(changes).to_contain_text(re.compile(r"done.*100%[45]\d\d KiB copied"))
+        group = region(page, "Recent events").locator("details", has_text="Change finished")
+        group.locator("summary").press("Enter")
+        expect(page.locator("footer")).not_to_have_text(page.locator("footer").inner_text())
+        expect(group.get_by_text("Change started: n4 joins")).to_be_visible()
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["n{}", "dynamo-{}.dynamo.production.svc.cluster.local"])
 def test_fifty_nodes_fit_both_widths(page, name):
     with console_of(LargeRing(50, name)) as link:
         page.goto(link)
         expect(page.locator(".heat-map rect.bad")).to_have_count(49)
         assert len(set(page.locator(".heat-map text").all_text_contents())) == 50
-        expect(region(page, "Transfers")).to_contain_text("1.0 MiB")
+        expect(region(page, "Ring changes")).to_contain_text("1.0 MiB")
         assert_fits(page)
         follow(page, "Nodes")
         expect(page.locator("tbody tr").first).to_contain_text(f"{name.format(50)}down")

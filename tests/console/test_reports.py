@@ -1,7 +1,7 @@
 """Metrics, events and snapshots, derived from scripted replies."""
 
 import math
-from itertools import count
+import time
 
 import pytest
 
@@ -9,8 +9,8 @@ from dynamo.admin.errors import Unhealthy
 from dynamo.admin.health.collect import collect_all
 from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
+from dynamo.console.monitor import Monitor
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
-from dynamo.console.timeline import Timeline
 from tests.support.faulty_ring import FaultyRing
 from tests.support.large_ring import LargeRing, admin_of, metrics
 
@@ -21,9 +21,9 @@ def inputs_of(ring):
 
 def test_points_describe_only_the_requests_since_the_previous_poll():
     history = History()
-    history.record(0, {"a": metrics(ok=5000, slow=5000), "b": metrics()})
+    history.record(0, {"a": metrics(ok=5000, slow=5000), "b": metrics()}, {"a": 0, "b": 0})
     assert history.latest["a"] == Point(disk=0.25, hints=0, lag=7)
-    history.record(2, {"a": metrics(5090, 10, slow=5020, hints=3), "b": metrics(100, hints=4)})
+    history.record(2, {"a": metrics(5090, 10, slow=5020), "b": metrics(100)}, {"a": 3, "b": 4})
     assert history.latest["a"] == Point(50, 5, 0.00125, 0.195, 0.25, 3, 7)
     assert history.latest[RING] == Point(100, 5, 0.00111, 0.19, 0.25, 7, 7)
 
@@ -32,15 +32,16 @@ def test_restarts_and_outages_leave_gaps():
     history = History()
     polls = [metrics(100), metrics(110), metrics(1, started=2), metrics(3, started=2), None]
     for second, report in enumerate(polls):
-        history.record(second, {"a": report} if report else {})
+        history.record(second, {"a": report} if report else {}, {})
     assert history.series(4, 120, "a")["nodes"]["a"]["requests"] == (None, 10, None, 2, None)
 
 
 def test_an_hour_is_kept_and_downsampling_preserves_a_spike():
     history = History()
     for second in range(0, 7201, 10):
-        report = metrics(10 * second, slow=30 * (second >= 5000), hints=9 * (second == 4990))
-        history.record(second, {"a": report} | ({"removed": report} if second < 100 else {}))
+        report = metrics(10 * second, slow=30 * (second >= 5000))
+        reports = {"a": report} | ({"removed": report} if second < 100 else {})
+        history.record(second, reports, {"a": 9 * (second == 4990)})
     series = history.series(7200, 3600)
     assert (series["times"][0], len(series["times"])) == (3620, POINTS + 1)
     assert set(series["nodes"]) == {"a", RING}
@@ -55,32 +56,28 @@ def test_quantile_of_an_empty_or_overflowing_histogram(counts, expected):
     assert quantile(counts, 0.99) == expected
 
 
-def test_the_timeline_reports_each_change_once():
-    ring, timeline, clock = FaultyRing(), Timeline(), count(0, 10)
-
-    def poll():
-        inputs = inputs_of(ring)
-        timeline.events.clear()
-        timeline.record(next(clock), inputs.survey, problems(inputs))
-        return [event.text for event in timeline.events]
-
-    assert poll() == ["Started monitoring 3 nodes"]
+def test_every_count_of_hints_is_from_the_same_reply():
+    ring = FaultyRing()
     ring.nodes["n3"].state, ring.nodes["n1"].hints = "down", {"n3": 5}
-    assert poll() == ["n3 is down", "5 hints pending for n3"]
-    ring.nodes["n1"].hints = {"n3": 900}
-    assert poll() == []
-    ring.nodes["n3"].state, ring.extra_status["n3"]["up_ms"] = "up", 10
-    timeline.lose(0)
-    assert poll() == ["Reconnected to the ring", "n3 restarted", "Cleared: n3 is down"]
+    old = {"home": "n3", "count": 6, "bytes": 60, "oldest_wall_ms": 1000 * (time.time() - 7200)}
+    ring._hints = lambda name: {"hints": [old] * (name == "n1")}
+    ring._metrics = lambda name: {"metrics": [("dynamo_hints", "", "", [[{}, 7]])]}
+    with Monitor(admin_of(ring), 60) as monitor:
+        state = monitor.state()
+    assert (state["hints"], state["metrics"]["hints"]) == (5, 5)
+    assert [node["metrics"]["hints"] for node in state["nodes"]] == [5, 0, None]
+    assert state["history"]["nodes"][RING]["hints"] == (5,)
+    assert any(x["what"].startswith("n1 holds 5 hints") for x in state["findings"])
 
 
-def test_a_brief_finding_is_one_event_and_a_harmless_one_is_none():
-    ring, timeline = FaultyRing(), Timeline()
-    for now_s, (state, hints) in enumerate([("up", {}), ("down", {"n3": 5}), ("up", {})]):
-        ring.nodes["n3"].state, ring.nodes["n1"].hints = state, hints
-        inputs = inputs_of(ring)
-        timeline.record(now_s, inputs.survey, problems(inputs))
-    assert [(x.at, x.text) for x in timeline.events][1:] == [(1, "Briefly: n3 is down")]
+def test_findings_do_not_refer_to_a_command():
+    ring = FaultyRing()
+    ring.extra_status["n2"]["peers"] = {"n1": "down", "n3": "up"}
+    ring.extra_status["n3"]["peers"] = {"n1": "down", "n2": "up"}
+    inputs = inputs_of(ring)
+    result = snapshot(inputs, problems(inputs), {})
+    for text in (result["message"], result["findings"][0]["what"]):
+        assert text.startswith("n1 responds to the console")
 
 
 def test_a_truncated_matrix_keeps_the_node_that_is_down():

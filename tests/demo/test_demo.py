@@ -446,7 +446,7 @@ def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path)
     on_screen.press("q")
     assert on_screen.end() == 0, on_screen.text
     assert on_screen.restored()
-    assert re.search(r"writes were acknowledged; no verified write was lost", on_screen.text)
+    assert re.search(r"writes were acknowledged; the checks found none lost", on_screen.text)
     assert left_behind(tmp_path) == []
 
 

@@ -11,14 +11,13 @@ from dynamo.web.serving import LOOPBACK, listen
 from tests.support.fakering import FakeRing
 
 
-def metrics(ok=0, failed=0, slow=0, hints=0, started=1):
+def metrics(ok=0, failed=0, slow=0, started=1):
     """A node's metrics. `slow` of the requests took 100 to 200 ms, and the others up to 2 ms."""
     total = ok + failed
     latency = [["0.002", total - slow], ["0.1", total - slow], ["0.2", total], ["+Inf", total]]
     families = {
         "dynamo_requests": [[{"outcome": "ok"}, ok], [{"outcome": "timed_out"}, failed]],
         "dynamo_request_duration_seconds": [[{}, latency, 0]],
-        "dynamo_hints": [[{}, hints]],
         "dynamo_oldest_unverified_arc_age_seconds": [[{}, 7]],
         "dynamo_disk_free_bytes": [[{}, 75]],
         "dynamo_disk_size_bytes": [[{}, 100]],

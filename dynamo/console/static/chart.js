@@ -30,12 +30,16 @@ function runs(values, point) {
   return result.filter((run) => run.length);
 }
 
-/** Draw `series` of {name, color, values}. The vertical axis reaches at least `least`. */
+/**
+ * Draw `series` of {name, color, values, now}. The vertical axis reaches at least `least`.
+ * The legend shows `now`, the value of the last poll, because a point covers several polls.
+ */
 export function chart({ title, format, least }, { times, end, window }, series) {
   const top = ceiling(Math.max(least, ...series.map(({ values }) => Math.max(...values))));
   const x = (time) => (100 - (100 * (end - time)) / window).toFixed(2);
   const at = cursor == null ? times.length - 1 : nearest(times, cursor);
-  const latest = ({ values }) => values[at] ?? -1;
+  const shown = ({ values, now }) => (cursor == null ? now : values[at]);
+  const latest = (each) => shown(each) ?? -1;
   const named = series.length > LEGEND_MAX
     ? series.toSorted((a, b) => latest(b) - latest(a)).slice(0, LEGEND_MAX / 2)
       .map((each, rank) => ({ ...each, color: color(rank) }))
@@ -77,7 +81,7 @@ export function chart({ title, format, least }, { times, end, window }, series) 
     h("div.x-axis", [1, 0.5, 0].map((part) => h("span", clock(end - part * window)))),
     h("ul.legend",
       named !== series && h("li", `Highest of ${series.length}:`),
-      named.map(({ name, color, values }) =>
-        h("li", swatch(color), name, h("strong", format(values[at])))),
+      named.map((each) =>
+        h("li", swatch(each.color), each.name, h("strong", format(shown(each))))),
       marked && h("li", `at ${clock(times[at])}`)));
 }

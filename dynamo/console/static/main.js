@@ -1,7 +1,8 @@
 // The page frame, routing and polling.
 //
 // A view exports `render({state, params, data, lost})`. It may export `load(state, params, data)`,
-// whose result becomes `data` and which is called after every poll.
+// whose result becomes `data` and which is called after every poll. A view with charts exports
+// `series(params)`, which selects the history that arrives in the same response as the state.
 
 import { api, href, route, takeToken } from "./api.js";
 import { h, patch } from "./dom.js";
@@ -9,11 +10,13 @@ import { timestamp } from "./format.js";
 import { LEVELS, badge, empty } from "./parts.js";
 import * as buckets from "./views/buckets.js";
 import * as events from "./views/events.js";
+import * as group from "./views/group.js";
 import * as key from "./views/key.js";
 import * as nodes from "./views/nodes.js";
 import * as overview from "./views/overview.js";
 
-const VIEWS = new Map(Object.entries({ overview, nodes, buckets, key, events }));
+const VIEWS = new Map(Object.entries({ overview, nodes, buckets, group, key, events }));
+const TABS = [...VIEWS].filter(([, view]) => !view.parent);
 const POLL_MS = 2000;
 const DEMO_POLL_MS = 500;
 
@@ -28,7 +31,8 @@ function navigate() {
   takeToken();
   const { name, params } = route();
   const view = VIEWS.get(name) ?? overview;
-  if (view !== page?.view || params.node !== page.params.node) scrollTo(0, 0);
+  const moved = ["node", "after"].some((field) => params[field] !== page?.params[field]);
+  if (view !== page?.view || moved) scrollTo(0, 0);
   page = { view, params, data: null, error: "", loading: false };
   redraw();
   poll();
@@ -37,7 +41,8 @@ function navigate() {
 async function poll() {
   clearTimeout(timer);
   const turn = ++polls;
-  const result = await api("state", {}, { timeoutMs: 10_000 }).catch((error) => error);
+  const series = page.view.series?.(page.params) ?? { window: 120, node: "" };
+  const result = await api("state", series, { timeoutMs: 10_000 }).catch((error) => error);
   if (turn !== polls) return;
   failure = result instanceof Error ? result : null;
   if (!failure) {
@@ -85,8 +90,9 @@ function draw() {
   patch(document.getElementById("app"), h("div", { id: "app" },
     h("header.top", h("div",
       h("span.brand", h("img", { src: "icon.svg", alt: "" }), "dynamo"),
-      h("nav", [...VIEWS].map(([name, view]) =>
-        h("a", { href: href(name), "aria-current": view === page.view && "page" }, view.title))),
+      h("nav", TABS.map(([name, view]) => h("a", {
+        href: href(name), "aria-current": (view === page.view || name === page.view.parent) && "page",
+      }, view.title))),
       h("span.cluster", { role: "status" },
         h("span", state?.cluster), health && badge(LEVELS[health] ?? "bad", health)))),
     h("div.alerts", { role: "alert" },

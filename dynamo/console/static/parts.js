@@ -2,7 +2,6 @@
 
 import { href } from "./api.js";
 import { h } from "./dom.js";
-import { timestamp } from "./format.js";
 
 export const COLORS = 8;
 export const LEVELS = {
@@ -48,8 +47,8 @@ export function table(label, columns, rows) {
 }
 
 /** Advice, with its commands set as code. */
-export function nextStep(text) {
-  return h("p", h("span.muted", "Next: "),
+export function nextStep(text, label = "Next") {
+  return h("p", h("span.muted", `${label}: `),
     text.split(COMMAND).map((part, i) => (i % 2 ? h("code", part) : part)));
 }
 
@@ -61,13 +60,17 @@ export function findingList(findings) {
       nextStep(fix)))));
 }
 
-export function eventList(events) {
-  if (!events.length) return empty("No events since the console started.");
-  return h("ol.events", events.map(({ at, kind, text }) =>
-    h("li", h("time", timestamp(at)), swatch(kind), h("span", text))));
+/** A key's conflict, or else whether its replicas agree. Only a key without either is green. */
+export function keyBadges({ conflict, converged }) {
+  return h("span.chips",
+    conflict > 0 && badge("bad", `conflict: ${conflict} siblings`),
+    converged ? !conflict && badge("good", "in sync") : badge("warn", "not in sync"));
 }
 
-/** A form that opens a view with its inputs, which are [name, label, value, placeholder] rows. */
+/**
+ * A form that opens a view with its inputs, which are [name, label, value, placeholder] rows.
+ * An array of [value, text] options in place of the placeholder makes a menu.
+ */
 export function searchForm(view, action, ...inputs) {
   function onsubmit(event) {
     event.preventDefault();
@@ -75,9 +78,13 @@ export function searchForm(view, action, ...inputs) {
     location.hash = href(view, Object.fromEntries(new FormData(event.currentTarget)));
     if (location.href === before) dispatchEvent(new Event("hashchange"));
   }
+  const menu = (name, chosen, options) =>
+    h("select", { name, value: chosen, onchange: (event) => event.target.form.requestSubmit() },
+      options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
   return h("form", { onsubmit },
-    inputs.map(([name, label, value = "", placeholder]) => h("label", label, h("input", {
-      name, value, placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: "false",
-    }))),
+    inputs.map(([name, label, value = "", placeholder]) => h("label", label,
+      Array.isArray(placeholder) ? menu(name, value, placeholder) : h("input", {
+        name, value, placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: "false",
+      }))),
     h("button.primary", action));
 }

@@ -3,7 +3,7 @@
 import { api, href } from "../api.js";
 import { h, redraw } from "../dom.js";
 import { number, percent, plural, timestamp } from "../format.js";
-import { card, empty, heading, searchForm, table } from "../parts.js";
+import { badge, card, empty, heading, searchForm, table } from "../parts.js";
 
 const KEYS_MAX = 2000;
 let usage = null; // the last response of api/buckets, or {error}
@@ -48,13 +48,21 @@ export function render({ state, params, data }) {
   return [
     heading(title),
     h("div.card.flush", usage?.buckets ? bucketTable(usage) : empty(usage?.error ?? "Loading…")),
-    card("Keys", data && plural(data.keys.size, "key") +
-      (data.searched < 1 ? ` in ${percent(data.searched)} of the ring` : ""),
-      searchForm("buckets", "List keys",
+    card("Keys and groups", data && listed(data),
+      searchForm("buckets", "List",
+        ["show", "Show", params.show, [["", "Keys and groups"], ["groups", "Only groups"]]],
         ["bucket", "Bucket", params.bucket ?? state.bucket],
-        ["prefix", "Key prefix", params.prefix, "All keys"]),
+        ["prefix", "Prefix of the key or group", params.prefix, "Any"]),
       data && keyList(data)),
   ];
+}
+
+const isGroup = (entry) => !entry.key;
+
+function listed({ query, keys, searched }) {
+  const groups = [...keys.values()].filter(isGroup).length;
+  return (query.show === "groups" ? "" : `${plural(keys.size - groups, "key")} and `) +
+    plural(groups, "group") + (searched < 1 ? ` in ${percent(searched)} of the ring` : "");
 }
 
 function countNote({ buckets, total, counting, counted, error }) {
@@ -82,12 +90,14 @@ function keyList(listing) {
   const { query: { bucket }, keys, after, busy, error, skipped } = listing;
   const more = { onclick: () => loadKeys(listing), "aria-disabled": busy };
   return [
-    h("ul.keys", [...keys.values()].map(({ label, ...key }) =>
-      h("li", h("a", { href: href("key", { bucket, ...key }), title: label }, label)))),
+    h("ul.keys", [...keys.values()].map(({ label, ...entry }) => h("li",
+      h("a", { href: href(isGroup(entry) ? "group" : "key", { bucket, ...entry }), title: label },
+        label),
+      isGroup(entry) && badge("info", "group")))),
     error && h("p.banner.bad", { role: "alert" }, error),
     skipped > 0 && h("p.banner.warn",
       `The list is incomplete: no replica responded for ${plural(skipped, "partition")}.`),
-    after === null ? !keys.size && empty("No keys found.")
+    after === null ? !keys.size && empty("Nothing found.")
       : keys.size >= KEYS_MAX ? empty("To see more, enter a longer prefix or use dynamo scan.")
       : h("p", h("button", more, busy ? "Searching…" : "Load more")),
   ];

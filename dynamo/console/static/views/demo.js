@@ -10,12 +10,7 @@ const STATES = { up: "good", killed: "bad" };
 const REFUSAL_MS = 4000;
 let refusal = { text: "", until: 0 }; // why the last click had no effect
 
-export async function load({ key }) {
-  const [history, cart] = await Promise.all([
-    api("history", { window: 120, node: "" }), api("key", { key }),
-  ]);
-  return { history, cart };
-}
+export const load = ({ key }) => api("key", { key });
 
 async function start({ name, blocker }) {
   const send = () => api(`demo/${name}`, {}, { method: "POST" }).catch((error) => error.message);
@@ -24,7 +19,7 @@ async function start({ name, blocker }) {
   refresh();
 }
 
-export function render(demo, data) {
+export function render({ demo, nodes, history, hints }, cart) {
   const { step, actions, busy, last, counts } = demo;
   const refused = Date.now() < refusal.until && refusal.text;
   return h("section.card.demo", { "aria-label": "Demo" },
@@ -37,7 +32,7 @@ export function render(demo, data) {
     }, h("span.step", { "aria-hidden": true }, i + 1), h("span.label", action.label)))),
     h("div.story",
       h("div.narration", { "aria-live": "polite" }, h("h1", step.title), h("p", step.text)),
-      network(demo, data?.cart),
+      network(demo, nodes, cart),
       smallSide(demo),
       h("p.progress",
         h("span", { role: "status" }, swatch(busy || refused ? "warn" : last.tone || "info"),
@@ -49,15 +44,17 @@ export function render(demo, data) {
         ["Writes", number(counts.writes)],
         ["Failed requests", number(counts.failed), counts.failed ? "warn" : "good"],
         ["Stale reads", number(counts.stale), counts.stale && "warn"]),
-      data && chart({ title: "Pending hints", format: number, least: 100 }, data.history,
-        [{ name: "Pending hints", color: "warn", values: data.history.nodes[""]?.hints ?? [] }])));
+      chart({ title: "Pending hints", format: number, least: 100 }, history, [{
+        name: "Pending hints", color: "warn", values: history.nodes[""]?.hints ?? [], now: hints,
+      }])));
 }
 
-function network({ nodes, sides, split, key }, cart) {
-  const [left, right] = sides.map((side) =>
-    nodes.map((node, i) => side.includes(node.name) && nodeTile(node, i, key, cart)));
+function network({ nodes, sides, split, key }, members, cart) {
+  const hintsFor = (name) => members.reduce((sum, { hints }) => sum + (hints?.[name] ?? 0), 0);
+  const [left, right] = sides.map((side) => nodes.map((node, i) =>
+    side.includes(node.name) && nodeTile(node, i, hintsFor(node.name), key, cart)));
   return h("div.network", { class: split && "split" },
-    left, h("div.divider", split && h("span", "partition")), right);
+    left, h("div.divider", split && h("span", "network partition")), right);
 }
 
 function smallSide({ trials, sides }) {
@@ -67,7 +64,7 @@ function smallSide({ trials, sides }) {
   ]);
 }
 
-function nodeTile({ name, state, hints_pending: hints }, index, key, cart) {
+function nodeTile({ name, state }, index, hints, key, cart) {
   const held = cart?.nodes.find((node) => node.name === name);
   const items = (i) => cart.values[i].text?.replace(/["[\]]/g, "") ?? cart.values[i].title;
   return h("article.tile", { class: state === "killed" && "killed", "aria-label": name },

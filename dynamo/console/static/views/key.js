@@ -4,7 +4,7 @@ import { api, href } from "../api.js";
 import { h } from "../dom.js";
 import { plural, timestamp } from "../format.js";
 import {
-  badge, card, color, empty, fields, heading, nextStep, nodeLink, searchForm,
+  badge, card, color, empty, fields, heading, keyBadges, nextStep, nodeLink, searchForm,
 } from "../parts.js";
 
 export const title = "Key inspector";
@@ -17,18 +17,21 @@ export function render({ state, params, data, error }) {
       ["bucket", "Bucket", params.bucket ?? state.bucket],
       ["group", "Group", params.group, "None"],
       ["key", "Key", params.key, "user:42, or b64:AAH/ for a binary key"])),
-    data ? details(data) : !error && empty(params.key ? "Loading…" : [
+    data ? details(data, params) : !error && empty(params.key ? "Loading…" : [
       "Enter a key to see which version each replica holds, or ",
       h("a", { href: href("buckets") }, "browse a bucket"), "."]),
   ];
 }
 
-function details({ label, headline, converged, partition, values, nodes, notes, next }) {
+function details(data, { bucket, group }) {
+  const { label, headline, conflict, partition, values, nodes, notes, next } = data;
   return [
     h("section.card.summary", { "aria-label": "Summary" },
-      h("div.heading", h("h2", label),
-        converged ? badge("good", "in sync") : badge("warn", "not in sync")),
+      h("div.heading", h("h2", label), keyBadges(data),
+        group && h("a", { href: href("group", { bucket, group }) }, "Browse this group")),
       h("p", h("strong", headline)),
+      conflict > 0 && h("p.muted",
+        "The siblings remain until the application or an operator replaces them with one value."),
       nextStep(next)),
     values.length > 0 &&
       card(values.length > 1 ? "Siblings" : "Value", "", h("div.tiles", values.map(valueTile))),

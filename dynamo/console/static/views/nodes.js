@@ -1,12 +1,12 @@
 // The table and charts of all nodes, and the page of one node.
 
-import { api, href } from "../api.js";
+import { href } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
 import { duration, number, percent, plural } from "../format.js";
-import {
-  badge, card, color, empty, eventList, findingList, heading, nodeLink, stats, table,
-} from "../parts.js";
+import { badge, card, color, empty, findingList, heading, nodeLink, stats, table } from "../parts.js";
+import { changes } from "./changes.js";
+import { eventList } from "./events.js";
 
 const WINDOWS = new Map([["120", "2 min"], ["600", "10 min"], ["3600", "1 hour"]]);
 const METRICS = [
@@ -22,20 +22,15 @@ const STATES = { up: "good", suspect: "warn", down: "bad" };
 
 export const title = "Nodes";
 
-/** The chosen time range, or else the shortest one that shows the whole history. */
-function windowOf(state, params) {
-  if (WINDOWS.has(params.window)) return params.window;
-  const age = state.updated - state.events.at(-1).at;
-  return [...WINDOWS.keys()].find((seconds) => age <= seconds) ?? "3600";
-}
-
-export const load = (state, params) =>
-  api("history", { ...params, window: windowOf(state, params) });
+export const series = ({ window, node }) =>
+  ({ ...(WINDOWS.has(window) && { window }), ...(node && { node }) });
 
 export function render(page) {
   const { state, params } = page;
   const members = h("span.muted", plural(state.nodes.length, "member"));
-  if (!params.node) return [heading(title, members), nodeTable(state), charts(page)];
+  if (!params.node) {
+    return [heading(title, members), nodeTable(state), changes(state), charts(page)];
+  }
   const node = state.nodes.find(({ name }) => name === params.node);
   if (!node) return [heading(params.node), empty("This node is not a member of the ring.")];
   const mentions = ({ nodes }) => nodes.includes(node.name);
@@ -54,7 +49,7 @@ export function render(page) {
     charts(page),
     h("div.columns",
       links(state.matrix, node.name),
-      card("Events", "", eventList(state.events.filter(mentions).slice(0, 8)))),
+      card("Events", "", eventList(state, state.events.filter(mentions), 8))),
   ];
 }
 
@@ -63,7 +58,7 @@ function status({ findings }, { name, state, ready, wish, answers }) {
     findings.find(({ check, nodes }) => check === wanted && nodes.includes(name));
   const slow = flagged("speed");
   return h("span.chips",
-    badge(STATES[state], state === "down" && answers ? "partitioned" : state),
+    badge(STATES[state], state === "down" && answers ? "unreachable" : state),
     ready === false && badge("warn", "syncing"),
     slow && badge("warn", slow.nodes.length > 1 ? "slow link" : "slow"),
     flagged("links") && badge("warn", "link down"),
@@ -86,11 +81,12 @@ function nodeTable(state) {
   ])));
 }
 
-function charts({ state, params, data }) {
-  const chosen = windowOf(state, params);
-  const history = data ?? { times: [], nodes: {}, end: state.updated, window: Number(chosen) };
-  const series = (metric) => state.nodes
-    .map(({ name }, i) => ({ name, color: color(i), values: history.nodes[name]?.[metric] ?? [] }))
+function charts({ state: { nodes, history }, params }) {
+  const chosen = String(history.window);
+  const lines = (metric) => nodes
+    .map(({ name, metrics }, i) => ({
+      name, color: color(i), values: history.nodes[name]?.[metric] ?? [], now: metrics[metric],
+    }))
     .filter(({ name }) => !params.node || name === params.node);
   return [
     h("div.heading", h("h2", "Metrics"),
@@ -98,7 +94,7 @@ function charts({ state, params, data }) {
         h("a", { href: href("nodes", { ...params, window }), "aria-current": window === chosen },
           label)))),
     h("div.charts", METRICS.map(([metric, name, unit, format, least]) =>
-      card(name, unit, chart({ title: name, format, least }, history, series(metric))))),
+      card(name, unit, chart({ title: name, format, least }, history, lines(metric))))),
   ];
 }
 

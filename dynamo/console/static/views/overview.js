@@ -3,8 +3,10 @@
 import { href } from "../api.js";
 import { h } from "../dom.js";
 import { duration, number, plural } from "../format.js";
-import { LEVELS, badge, card, eventList, findingList, stats, swatch, table } from "../parts.js";
+import { LEVELS, badge, card, findingList, stats, swatch, table } from "../parts.js";
+import { changes } from "./changes.js";
 import * as demo from "./demo.js";
+import { eventList } from "./events.js";
 import { matrix } from "./matrix.js";
 import { ring } from "./ring.js";
 
@@ -26,12 +28,11 @@ export function render({ state, data, lost }) {
   const pictures = h("div.columns", rings, matrix(state));
   return [
     state.demo
-      ? [demo.render(state.demo, data), pictures, health(state, lost), findings(state)]
-      : [health(state, lost), h("div.optional", multiSite && sites(state)), findings(state),
-        pictures],
-    h("div.optional", state.transfers.length > 0 && transfers(state)),
+      ? [demo.render(state, data), pictures, health(state, lost), changes(state), findings(state)]
+      : [health(state, lost), changes(state), h("div.optional", multiSite && sites(state)),
+        findings(state), pictures],
     card("Recent events", h("a", { href: href("events") }, "All events"),
-      eventList(state.events.slice(0, EVENTS_SHOWN))),
+      eventList(state, state.events, EVENTS_SHOWN)),
   ];
 }
 
@@ -72,10 +73,4 @@ function findings({ findings: all, checks }) {
     h("details",
       h("summary", `${passed.length} of ${checks.length} checks passed`),
       h("ul.checks", passed.map(({ fine }) => h("li", swatch("good"), fine)))));
-}
-
-function transfers(state) {
-  const columns = ["Action", ">Partition", "From → to", "Phase", ">Rows", ">Copied", ">Elapsed"];
-  return card("Transfers", `${plural(state.changes.moving, "partition")} left to move`,
-    table("Transfers in progress", columns, state.transfers));
 }

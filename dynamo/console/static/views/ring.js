@@ -90,7 +90,7 @@ export function ring(state, site) {
         },
         swatch(paint(name)), h("span.name", name),
         h("span.muted", away.includes(name)
-          ? (answers ? "partitioned" : "missing") : `${percent(replica)} of keys`)))))),
+          ? (answers ? "unreachable" : "missing") : `${percent(replica)} of keys`)))))),
     legend(["bad", "Missing replica"], ["moving", "Moving partition"]),
-    h("p.note", "One band per replica, with the primary outside. Partitions are grouped by node."));
+    h("p.note", "A partition is a range of keys, with one band per replica and the primary outside."));
 }
