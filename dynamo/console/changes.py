@@ -40,10 +40,15 @@ class _Backlog:
         stored = sum(name in survey.replies for owners in survey.ring.owners for name in owners)
         self.replica_bytes = row_bytes * max(0, stored_rows) / max(1, stored)
         self.partial_bytes = row_bytes * partial_rows  # of the copies that are in progress
-        self.replicas = sum(inputs.membership.pending_moves(x)[0] for x in survey.ring.nodes)
+        gains = {name: inputs.membership.pending_moves(name)[0] for name in survey.ring.nodes}
+        self.replicas = sum(gains.values())
         self.bytes = max(0.0, self.replicas * self.replica_bytes - self.partial_bytes)
+        limit = sum(x.get("limit_bytes_per_s", 0) for n, x in inputs.transfers.items() if gains[n])
+        self.least_s = self.bytes / limit if limit else 0.0
         self.partitions = max(1, sum(map(_unfinished, running)))
         self.blockers = [x["why"] for x in transfers if x.get("stalled") and x["why"]]
+        # Under a low rate limit, a healthy copy can pause for a long time.
+        self.is_copying = any(x["what"] == "copy" for x in transfers) and not self.blockers
 
     def copied_earlier(self, task: reports.Task) -> float:
         """Estimate the bytes that a task copied before the console started."""
@@ -95,7 +100,8 @@ class _Progress:
                 fraction = self.copied / total
             fraction = min(fraction, RUNNING_FRACTION_MAX)
             left_s = self.seconds_left(now_s, fraction)
-            if unfinished and now_s - self.advanced_s >= STALLED_S:
+            is_idle = now_s - self.advanced_s >= STALLED_S
+            if unfinished and is_idle and (blockers or not backlog.is_copying):
                 state, blockers = "stalled", blockers or [*dict.fromkeys(backlog.blockers)]
             elif blockers:
                 state = "waiting"
@@ -110,7 +116,7 @@ class _Progress:
             "fraction": fraction,
             "copied": size_text(round(self.copied)),
             "total": size_text(round(total)) if total > self.copied > 0 else None,
-            "seconds_left": left_s if state == RUNNING else None,
+            "seconds_left": max(left_s, backlog.least_s) if left_s and state == RUNNING else None,
             "blockers": blockers[:BLOCKERS_MAX],
         }
 

@@ -22,7 +22,7 @@ from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
-from dynamo.client.formatting import TEXT, entry_text, key_arg, key_text, size_text, value_text
+from dynamo.client.formatting import entry_text, key_arg, key_text, size_text, value_text
 from dynamo.client.options import bucket_name
 from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
@@ -39,15 +39,20 @@ GROUP_PAGE_ROWS = 25
 PREVIEW_CHARS = 200
 
 
-def _full_key(survey: Survey, bucket: str, group: str, key: str) -> bytes:
-    """Encode a key and an optional group, which are in the syntax of the command line."""
+def _full_key(survey: Survey, bucket: str, group: str, key: str | None) -> bytes:
+    """Encode a key and an optional group, which are in the syntax of the command line.
+
+    A `key` of None gives the prefix of the group.
+    """
     try:
-        full = encode_key(bucket, parse_key(group or key))
+        full = encode_key(bucket, parse_key(group or key or ""))
         if group:
             name, _, raw = groups.split(full)
             if len(raw) > groups.GROUP_BYTES_MAX:
                 raise ValueError(f"the group name is longer than {groups.GROUP_BYTES_MAX} bytes")
-            full = groups.prefix(name, raw) + sort_keys.encode(parse_sort_key(key))
+            full = groups.prefix(name, raw)
+            if key is not None:
+                full += sort_keys.encode(parse_sort_key(key))
     except ValueError as error:
         raise KeyInvalid(str(error), key=key) from error
     limit = max(x.get("settings", {}).get("key_bytes_max", 0) for x in survey.replies.values())
@@ -65,7 +70,7 @@ def _entry(full: bytes) -> dict[str, str]:
     return {
         "label": entry_text(group or None, key),
         "group": key_arg(group),
-        "key": key_arg(key, bool(group)) or TEXT,
+        "key": key_arg(key, bool(group)),
     }
 
 
@@ -141,11 +146,11 @@ def list_rows(
     connection: AdminConnection, survey: Survey, bucket: str, group: str, after: str
 ) -> dict[str, object]:
     """Return the rows of a group that follow the sort key `after`, in order. Repairs nothing."""
-    if not group:
+    full, partitions = _full_key(survey, bucket, group, after or None), survey.ring.partitions
+    if not groups.is_grouped(full):
         raise KeyInvalid("enter the name of a group", key=group)
-    full, partitions = _full_key(survey, bucket, group, after), survey.ring.partitions
     prefix, partition = groups.prefix_of(full), ring.partition_of(full, partitions)
-    start = ring.storage_key(full if after else prefix, partitions)
+    start = ring.storage_key(full, partitions)
     replicas = {x: survey.replies[x] for x in survey.ring.owners[partition] if x in survey.replies}
     deadline = time.monotonic() + SEARCH_S
     rows: list[dict[str, object]] = []

@@ -1,15 +1,15 @@
 """Events, derived from the differences between consecutive polls.
 
 Related events form a group, such as a node's failure, its hints and its recovery. An event joins
-a recent or ongoing group that concerns one of the same nodes. A warning, which may stay for weeks,
-has a group of its own.
+a recent or ongoing group that concerns one of the same nodes, but failures and ring changes are
+never in the same group. A warning, which may stay for weeks, has a group of its own.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 
 from dynamo.admin.changes import describe_change
@@ -51,6 +51,15 @@ class Event:
     change: bool = False
 
 
+@dataclass
+class _Group:
+    """A group that accepts further events. The node "" stands for the ring as a whole."""
+
+    change: bool
+    nodes: set[str] = field(default_factory=set)
+    active_s: float = 0.0
+
+
 class Timeline:
     """The most recent events, oldest first. Not thread-safe."""
 
@@ -58,7 +67,7 @@ class Timeline:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._now_s = 0.0
         self._group_ids = count(1)
-        self._groups: dict[int, tuple[float, set[str]]] = {}  # last active, and nodes concerned
+        self._groups: dict[int, _Group] = {}
         self._uptimes_ms: dict[str, int] = {}
         self._open: dict[Subject, list[Problem]] = {}
         self._first: dict[Subject, Event] = {}  # the event that opened each ongoing subject
@@ -87,9 +96,9 @@ class Timeline:
         """Record a poll that succeeded."""
         self._now_s, ongoing, is_first = now_s, self.ongoing, not self._uptimes_ms
         self._groups = {
-            group: (active_s, nodes)
-            for group, (active_s, nodes) in self._groups.items()
-            if group in ongoing or now_s - active_s < RELATED_S
+            number: group
+            for number, group in self._groups.items()
+            if number in ongoing or now_s - group.active_s < RELATED_S
         }
         if lost := self._first.pop(("lost",), None):
             self._add("good", "Reconnected to the ring", (), lost.group)
@@ -106,17 +115,27 @@ class Timeline:
     ) -> Event:
         """Add an event to `group`, or by default to that of related events."""
         nodes = tuple(nodes)
-        if not group:
-            names = set(nodes or [""])  # "" stands for the ring as a whole
-            related = (x for x, (_, others) in self._groups.items() if names & others)
-            group = max(related, default=0) or next(self._group_ids)
-            self._groups.setdefault(group, (0.0, set()))[1].update(names)
+        group = group or self._related_group({*nodes} or {""}, change, kind == "bad")
         if group in self._groups:
-            self._groups[group] = self._now_s, self._groups[group][1]
+            self._groups[group].active_s = self._now_s
         event = Event(self._now_s, kind, text, nodes, group, change)
-        if not self.events or self.events[-1] != event:
+        if event not in self.events:
             self.events.append(event)
         return event
+
+    def _related_group(self, nodes: set[str], change: bool, failure: bool) -> int:
+        """Find or create a group. Only failures and changes add nodes to an existing one."""
+        is_cause = change or failure
+        related = (
+            number
+            for number, group in self._groups.items()
+            if group.nodes & nodes and (group.change == change or not is_cause)
+        )
+        number = max(related, default=0) or next(self._group_ids)
+        group = self._groups.setdefault(number, _Group(change))
+        if is_cause or not group.nodes:
+            group.nodes |= nodes
+        return number
 
     def _pending_changes(self, inputs: CheckInput) -> None:
         membership = inputs.membership
@@ -166,7 +185,7 @@ class Timeline:
         """Report new and resolved findings.
 
         A finding's text contains counts and ages that change with every poll. Findings are
-        therefore identified by their subject, and reported again only if the fix changes.
+        therefore identified by their subject, and reported again only if the fix changes too.
         """
         before, self._open = self._open, {}
         for problem in problems:
@@ -176,7 +195,8 @@ class Timeline:
             is_shared = finding.transient and problem.check != "nodes"
             subject = (problem.check, *(() if is_shared else problem.nodes))
             self._open.setdefault(subject, []).append(problem)
-            if all(finding.fix != old.finding.fix for old in before.get(subject, ())):
+            earlier = [old.finding for old in before.get(subject, ())]
+            if all(finding.fix != x.fix and finding.what != x.what for x in earlier):
                 group = self._first[subject].group if subject in self._first else 0
                 if not group and finding.level == HEALTHY:
                     group = next(self._group_ids)

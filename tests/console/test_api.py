@@ -89,7 +89,7 @@ def test_invalid_input_is_a_client_error(link, path, query):
 
 def test_every_listed_key_can_be_inspected(ring, link):
     plain = ["a/../b", "b64:x", b"\xff\x00", "two\nlines", "é &#+", "int:5"]
-    grouped = [5, "", "5", "int:5", b"\xff"]
+    grouped = [5, "5", "int:5", b"\xff"]
     with ring.client(w="all") as kv:
         bucket = kv.bucket("odd")
         for view, names in ((bucket, plain), (bucket.group("ada"), grouped)):
@@ -169,7 +169,7 @@ def test_concurrent_increments_are_not_a_conflict():
 @pytest.mark.thorough
 def test_browsing_is_limited_to_what_the_access_key_may_read(secure, tmp_path):  # noqa: F811
     env, run = secure
-    run("keys new viewer --allow metrics --allow read:chat/open")
+    run("keys new viewer --allow metrics --allow read:chat:open")
     for group in ("open", "private"):
         run(f"put int:1 hello -b chat --group {group}")
     with served("console", env=env | {"DYNAMO_KEY": str(tmp_path / "viewer.key")}) as link:

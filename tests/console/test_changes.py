@@ -98,9 +98,17 @@ def test_a_console_that_starts_during_a_change_estimates_the_earlier_part(ring, 
 
 def test_unfinished_copies_count_as_progress(joining):
     copy = {"what": "copy", "arc": 1, "from": [], "to": "n5", "why": "", "rows": ROWS // 2}
-    joining.transfers["n5"] = [copy] * 24
+    joining.transfers["n5"] = [copy | {"bytes": 1 << 19}] * 24
     joining.copied_rows["n5"] += 12 * ROWS
     assert joining.bar(20, *FIGURES) == ("running", 0.5, "24 MiB", "48 MiB", 20)
+
+
+def test_a_copy_that_waits_for_the_rate_limit_is_not_stalled(joining):
+    copy = {"what": "copy", "arc": 1, "from": [], "to": "n5", "why": "", "rows": 0, "bytes": 0}
+    joining._transfers = lambda name: {"transfers": [copy], "limit_bytes_per_s": 1 << 16}
+    assert joining.bar(10 + STALLED_S, "state", "seconds_left") == ("running", 36 * 16)
+    copy |= {"stalled": True, "why": "n2 is not responding", "since_ms": 0}
+    assert joining.bar(11 + STALLED_S, "state", "blockers") == ("stalled", [copy["why"]])
 
 
 def test_a_blocked_change_has_a_reason_and_no_time_left(joining):

@@ -106,3 +106,6 @@ def test_a_join_is_one_group_without_counts_of_partitions(observer):
         ]
     ]
     assert not observer.timeline.ongoing
+    ring.nodes["n4"].state = "down"
+    observer.poll(after_s=1)
+    assert observer.groups()[1:] == [["n4 is down"]]

@@ -47,10 +47,10 @@ function line(tag, { at, kind, text }, note, ...more) {
   return h(`${tag}.event`, h("time", timestamp(at)), swatch(kind), h("span", text, " ", note), more);
 }
 
-/** The summary is the latest step of a ring change, or else the first of the worst events. */
+/** The summary is the latest failure or step of a ring change, or else the first warning. */
 function eventGroup(events, ongoing) {
   const [{ group, at }] = events;
-  const main = events.find(({ kind }) => kind === "bad") ??
+  const main = events.findLast(({ kind }) => kind === "bad") ??
     events.findLast(({ text }) => text.startsWith("Change ")) ??
     events.find(({ kind }) => kind === "warn") ?? events[0];
   const ontoggle = (event) => (event.target.open ? expanded.add(group) : expanded.delete(group));

@@ -25,7 +25,7 @@ export function render({ state, params, data, error }) {
 
 function rows(page, where, after) {
   const cells = ({ label, key, text, size, written, ...condition }) => [
-    h("a.text", { href: href("key", { ...where, key }), title: label }, label || "(empty)"),
+    h("a.text", { href: href("key", { ...where, key }), title: label }, label),
     keyBadges(condition),
     text === null ? h("span.muted", size ? "Too large to show" : "Deleted") : h("span.text", text),
     size ?? "–",

@@ -45,6 +45,7 @@ export function render(page) {
       ["Zone", node.zone || "–"],
       ["Durability", node.durability ?? "–"],
       ["Version", node.version ?? "–"])),
+    h("div.optional", node.wish && changes(state)),
     h("div.optional", findings.length > 0 && card("Findings", "", findingList(findings))),
     charts(page),
     h("div.columns",
