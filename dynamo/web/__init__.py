@@ -28,5 +28,5 @@ def require(command: str) -> None:
     if missing := [name for name in LIBRARIES if find_spec(name) is None]:
         raise MissingExtra(
             f"{command} requires {' and '.join(missing)}",
-            hint="Install the extra dynamo-ring[web]: see `dynamo docs installation`",
+            hint="Run pip install 'dynamo-ring[web]'",
         )

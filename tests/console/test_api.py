@@ -191,7 +191,7 @@ def test_invalid_options(capsys, args):
 @pytest.mark.parametrize("args", ["console", "demo --web"])
 def test_commands_explain_a_missing_extra(capsys, monkeypatch, args):
     monkeypatch.setitem(sys.modules, "starlette", None)
-    assert "dynamo-ring[web]" in run_text(capsys, *args.split(), code=exits.FAILED)[1]
+    assert "pip install 'dynamo-ring[web]'" in run_text(capsys, *args.split(), code=exits.FAILED)[1]
 
 
 def test_the_console_does_not_start_without_a_ring(capsys):

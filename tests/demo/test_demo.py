@@ -27,6 +27,7 @@ from dynamo.demo.ring import Trial
 from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
 from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, TrafficLog
 from dynamo.demo.view import View
+from tests.support import json_fields
 
 pytestmark = pytest.mark.thorough
 
@@ -267,6 +268,7 @@ def test_scripted_demo_json_report(tmp_path):
     )
     assert (done.returncode, done.stderr) == (0, b"")
     facts = json.loads(done.stdout)
+    assert "Demo.held" in json_fields.check(facts, "Demo")
     assert facts["held"] is True
     assert facts["broken"] == []
     assert facts["records"]["count"] == facts["records"]["equal"] == 400

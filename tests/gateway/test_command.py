@@ -74,7 +74,7 @@ def test_the_allowed_host_names_follow_the_address():
 def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "starlette", None)
     assert main(["gateway"]) == 1
-    assert "dynamo-ring[web]" in capsys.readouterr().err
+    assert "pip install 'dynamo-ring[web]'" in capsys.readouterr().err
 
 
 @pytest.fixture

@@ -117,7 +117,7 @@ def test_a_port_in_use_is_reported_with_a_fix():
 def test_a_missing_extra_is_reported_with_the_install_command(monkeypatch):
     web.require("dynamo console")
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    with pytest.raises(web.MissingExtra, match=r'requires uvicorn.*pip install "\.\[web\]"'):
+    with pytest.raises(web.MissingExtra, match=r"requires uvicorn.*install 'dynamo-ring\[web\]'"):
         web.require("dynamo console")
 
 

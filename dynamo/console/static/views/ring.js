@@ -92,5 +92,5 @@ export function ring(state, site) {
         h("span.muted", away.includes(name)
           ? (answers ? "unreachable" : "missing") : `${percent(replica)} of keys`)))))),
     legend(["bad", "Missing replica"], ["moving", "Moving partition"]),
-    h("p.note", "A partition is a range of keys, with one band per replica and the primary outside."));
+    h("p.note", "A partition is a share of the keys, with one band per replica and the primary outside."));
 }
