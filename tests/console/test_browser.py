@@ -202,7 +202,7 @@ def test_markup_in_keys_and_values_is_text(page, ring):
 @pytest.mark.thorough
 def test_a_group_is_browsed_in_order_and_a_join_is_followed(page, installed):
     with (
-        dynamo.local(nodes=3, transfer_bytes_per_s=100_000) as ring,
+        dynamo.local(nodes=3, transfer_bytes_per_s=30_000) as ring,
         dynamo.admin.connect(ring.url) as admin,
         served("console", "--url", ring.url, "--interval", "1s", **installed) as link,
     ):

@@ -77,7 +77,8 @@ def test_findings_do_not_refer_to_a_command():
     inputs = inputs_of(ring)
     result = snapshot(inputs, problems(inputs), {})
     for text in (result["message"], result["findings"][0]["what"]):
-        assert text.startswith("n1 responds to the console")
+        assert "but most nodes consider it down" in text
+        assert "command" not in text
 
 
 def test_a_truncated_matrix_keeps_the_node_that_is_down():
