@@ -25,7 +25,7 @@ NAMES = {"conflicts": "conflicts", "type": "type", "r": "r", "w": "w", "ttl": "t
 
 @dataclass(frozen=True)
 class BucketInfo:
-    """A bucket and its properties. `name` is bytes only if it is not UTF-8.
+    """A bucket and its `properties`. `name` is bytes only if it is not UTF-8.
 
     `keys` and `size`, in bytes, describe one replica of the data. They are None unless usage was
     requested.

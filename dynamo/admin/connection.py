@@ -233,9 +233,9 @@ class AdminConnection:
 
 def _wrong_ring(addresses: str) -> Exception:
     return WrongRing(
-        f"another ring responds at {addresses}: the ring may have been recreated since this "
-        "command started",
-        hint="Check the addresses. To use the other ring, run the command again",
+        f"another ring responds at {addresses}: the ring may have been recreated since it was "
+        "first contacted",
+        hint="Check the addresses. To use the other ring, connect again",
     )
 
 

@@ -26,7 +26,8 @@ def inspect(connection: AdminConnection, survey: Survey, full: bytes) -> KeyView
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: reply["peers"] for name, reply in survey.replies.items()}
-    view = key_view.view_of(details, survey.states(), peers, int(time.time() * 1000))
+    now_ms, has_changed = int(time.time() * 1000), survey.ring.version > 1
+    view = key_view.view_of(details, survey.states(), peers, now_ms, has_changed)
     if survey.ring.is_multi_site:
         for version in view.versions:
             version.site = survey.ring.site_of(version.name)
@@ -63,6 +64,11 @@ def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
         paragraphs.append(
             f"Anti-entropy last found all replicas of this partition in sync {ago} ago."
         )
+    if any(actor not in view.coordinators for x in view.versions for actor in x.clock):
+        paragraphs.append(
+            'An id after "?" stands for a writer that cannot be named: a node that has left the '
+            "ring, is not responding, or has changed its id since that write."
+        )
     if why := key_view.reason(view):
         paragraphs += ["", why] if paragraphs else [why]
     return paragraphs
@@ -88,13 +94,13 @@ def _hint_text(hint: Hint) -> str:
 
 def next_step(view: KeyView, key: str, **where: object) -> str:
     """Suggest a command for a key argument. An explanation follows on a line of its own."""
-    if len(view.shown) > 1:
+    if len(view.shown) > 1 and not view.is_crdt:
         resolve = suggest.command("resolve", key, pick=1, **where)
         return f"{resolve}\nTo write another value instead, replace --pick 1 with --value VALUE."
     if any(not version.responded for version in view.versions if version.is_replica):
         return suggest.command("status")
     if not view.values and any(version.corrupt for version in view.versions):
-        return f"{suggest.command('repair', read=True)}\nThis searches for an intact replica."
+        return f"{suggest.command('repair', scrub=True)}\nThis searches for an intact replica."
     if not all(version.current for version in view.versions if version.is_replica):
         sites = "all" if any(version.site for version in view.versions) else None
         get = suggest.command("get", key, r="all", sites=sites, **where)

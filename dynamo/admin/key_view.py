@@ -17,6 +17,7 @@ from itertools import combinations, permutations
 
 from dynamo.client.formatting import join_words, plural, time_text
 from dynamo.core.base import reports
+from dynamo.core.values.crdt import CRDT_TAG
 
 NAMED_MAX = 4  # siblings that are described individually
 
@@ -120,6 +121,11 @@ class KeyView:
         return self.bucket is not None and self.bucket["conflicts"] == "newest"
 
     @property
+    def is_crdt(self) -> bool:
+        """Whether the siblings are states of a CRDT, which every read merges."""
+        return {value.payload[:1] for value in self.siblings} == {CRDT_TAG}
+
+    @property
     def shown(self) -> list[Value]:
         """Values that a get shows."""
         return (
@@ -130,7 +136,11 @@ class KeyView:
 
 
 def view_of(
-    replies: KeyReplies, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
+    replies: KeyReplies,
+    states: dict[str, str],
+    peers: dict[str, dict[str, str]],
+    now_ms: int,
+    ring_has_changed: bool = False,
 ) -> KeyView:
     """Merge the replies for one key. `replies` must not be empty.
 
@@ -143,7 +153,7 @@ def view_of(
     fallbacks = [name for name in listed if name not in owners]
     objects = [obj for reply in replies.values() for obj in _objects(reply)]
     values = _current(objects)
-    coordinators = _coordinators(replies, [*owners, *fallbacks])
+    coordinators = _coordinators(replies, [] if ring_has_changed else [*owners, *fallbacks])
     _number(values, now_ms)
     for value in values:
         value.coordinated_by = list(
@@ -267,8 +277,8 @@ def _number(values: list[Value], now_ms: int) -> None:
 def _coordinators(replies: KeyReplies, names: list[str]) -> dict[str, str]:
     """Map each actor to the node that coordinated its writes.
 
-    Each node identifies its own actors. If exactly one node did not respond, the remaining actors
-    are attributed to it.
+    Each node identifies its own actors. If exactly one of `names` did not respond, the remaining
+    actors are attributed to it, so `names` must be empty if a writer may have left the ring.
     """
     coordinators: dict[str, str] = {}
     actors: dict[str, None] = {}
@@ -438,7 +448,7 @@ def reason(view: KeyView) -> str:
 
 def _describe_write(view: KeyView, value: Value) -> str:
     places = [
-        f"{name} (fallback)" if name in view.fallbacks else name or "an unreachable node"
+        f"{name} (fallback)" if name in view.fallbacks else name or "an unidentified node"
         for name in value.coordinated_by
     ]
     dots = " and ".join(dot_text(view, dot) for dot in value.dots)
@@ -450,6 +460,8 @@ def _describe_write(view: KeyView, value: Value) -> str:
 def _sibling_cause(view: KeyView) -> str:
     if view.last_write_wins:
         return "The bucket uses last-write-wins, and the next write replaces them all."
+    if view.is_crdt:
+        return "They are states of a CRDT, which every read merges, so no action is needed."
     if len({value.dots[0][0] for value in view.values}) == 1:
         return (
             "One node coordinated all of these writes, but each was blind or based on a stale "

@@ -31,9 +31,9 @@ from dynamo.core.base.config import check_site_name
 
 @dataclass(frozen=True)
 class ChangePlan:
-    """The cost and risks of the staged changes.
+    """The cost and risks of the staged changes. `commit` checks that its `id` is still current.
 
-    `changes` describes them, as in "join n4". `partitions` will change owners, and copying an
+    `changes` describes them, as in "join n4". `partitions` will be reassigned, and copying an
     estimated `size` bytes will take at least `duration` seconds. `warnings` lists the risks and the
     violated placement rules. `data_loss` describes what a forced removal may lose, and is "" for
     any other plan. `replicas` maps each site to its replication factor before and after, and
@@ -57,7 +57,7 @@ class ChangePlan:
 
 @dataclass(frozen=True)
 class ChangeTask:
-    """A committed plan, which the nodes carry out in the background.
+    """A committed plan, which the nodes carry out in the background. Commands take its `id`.
 
     `state` is "running", "done", "aborted" or "superseded", and `started` is a Unix timestamp.
     `nodes` maps each affected node to "join", "leave", "remove" or "reweight". `partitions_done` of
@@ -79,7 +79,7 @@ class RepairResult:
 
     `unsynced` lists the partitions whose replicas still differ or did not respond. `lost_keys` is a
     lower bound on the number of keys that have no intact replica. `ok` means that there are
-    neither.
+    neither. `rows_transferred` counts the rows that nodes exchanged meanwhile.
     """
 
     ok: bool
@@ -131,7 +131,8 @@ class RingOperations:
     def replace(self, name: str, by: str, *, force: bool = False, discard: bool = False) -> None:
         """Stage moving all partitions of a node to the new node `by`.
 
-        The old node leaves if it is up. Otherwise it is removed, with the options of `remove`.
+        The old node leaves if it is up. Otherwise it is removed, with `force` and `discard` as in
+        `remove`.
         """
         _check_names(name, by)
         _check_flags(force=force, discard=discard)

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class ProgressReport(NamedTuple):
-    """The state of a long operation. `total` is None if it is unknown."""
+    """A long operation has `done` of `total` units in its `step`. `total` is None if unknown."""
 
     step: str
     done: int

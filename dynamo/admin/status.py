@@ -18,11 +18,13 @@ from dynamo.core.base.messages import SERVING
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """One member of the ring.
+    """One member of the ring, with its `name`, `zone`, `site` and client `address` (host:port).
 
     `state` is "up", "suspect" or "down", according to most nodes of its site. `transition` is
     "joining", "leaving", "left" or "removed" while a change is moving the node's partitions, and
-    otherwise "". `version` to `drained` are None if the node did not respond to this client.
+    otherwise "". `responding` says whether it responded to this client. If not, these are None:
+    `version`, `engine`, `uptime` in seconds, the number of `keys` including tombstones, the number
+    of pending `hints`, and `drained`.
     """
 
     name: str
@@ -44,7 +46,7 @@ class NodeStatus:
 
 @dataclass(frozen=True)
 class SiteStatus:
-    """One site, with its replication factor `n`, its default levels, and its members' names.
+    """A site's `name`, replication factor `n`, default levels `r` and `w`, and member `nodes`.
 
     `state` is "serving", "filling", "retiring" or "empty". `available` says whether it is serving
     and can read and write all keys, and is None if none of its nodes responded to this client. If
@@ -64,7 +66,7 @@ class SiteStatus:
 
 @dataclass(frozen=True)
 class RingStatus:
-    """A ring's name, its replication settings, and its members in order of name.
+    """The ring named `cluster`, with its number of `partitions` and its `nodes` in order of name.
 
     `sites` are oldest first, and `n`, `r` and `w` are those of the oldest. `lag` is empty unless
     there are several.

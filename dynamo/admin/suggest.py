@@ -4,7 +4,8 @@
     dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
 
 A suggestion keeps the ring, bucket, group and access key file of the running command. Settings from
-the environment are included, because they may have been set for that one command only.
+the environment are included, because they may have been set for that one command only, unless the
+suggested command changes nothing.
 """
 
 from __future__ import annotations
@@ -34,6 +35,11 @@ IN_GROUP = frozenset({
     "ttl", "watch",
 })  # fmt: skip
 IN_BUCKET = IN_GROUP | {"export", "import", "range"}
+# Commands that only display something, as "NAME --OPTION --OPTION".
+_READ_ONLY = re.compile(
+    r"(cluster plan|explain|get|gossip|health|hints|links|repair status|siblings|status|tasks"
+    r"|transfers|version)\b(?!.* --(abort|resume))"
+)
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
 # A key or name as `repr` quotes it, or a command in backticks.
 _QUOTED = re.compile(r"""(?<!\w)b?(['"])(?:\\.|(?!\1)[^\\])*\1|`dynamo (?P<command>[^`]+)`""")
@@ -88,7 +94,8 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
             options.setdefault("bucket", current.bucket_name)
         if name in IN_GROUP and current.group is not None:
             options.setdefault("group", argument(current.group, grouped=False))
-        if not name.startswith(OFFLINE):
+        uses_environment = not current.url and _READ_ONLY.match(" --".join([name, *options]))
+        if not name.startswith(OFFLINE) and not uses_environment:
             options["url"] = _url(current, options.pop("url", None))
     flags: list[str] = []
     for option, given in options.items():

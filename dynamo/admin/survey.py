@@ -1,7 +1,7 @@
 """Collect the status of all members concurrently, tolerating nodes that are down.
 
 A node's state is the majority view of the responding nodes of its site, because that determines
-whether it receives replicated writes, even if this command can reach it. Nodes reported down get
+whether it receives replicated writes, even if this client can reach it. Nodes reported down get
 only a short timeout. Queries have no side effects (in riak#754, polling vnode status prevented
 handoff).
 """
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from dynamo.net.addresses import Address
 
 STATES = ("up", "suspect", "down")
+# How long the nodes of a new ring may take to find each other before that counts as a problem.
+STARTUP_MS = 30_000
 
 # The finding and fix for a node whose data is missing.
 STARTED_EMPTY = "started with an empty data directory, but is known to have stored data"
@@ -63,7 +65,7 @@ class DuplicateProcess(NamedTuple):
             return f"{stop}; it has no unreplicated writes"
         writes = plural(self.unreplicated_keys, "key has a write", "keys have writes")
         fetch = (
-            f"{suggest.command('aside', url=f'dynamo://{self.address}')} > taken.jsonl, "
+            f"{suggest.command('quarantine', url=f'dynamo://{self.address}')} > taken.jsonl, "
             f"{suggest.command('import', 'taken.jsonl')}"
         )
         return f"{writes} stored only on the duplicate: {fetch}; then {stop}"
@@ -101,6 +103,27 @@ class Survey(NamedTuple):
         """Members whose release is too old for the groups or sites that the ring uses."""
         reported = {x for reply in self.replies.values() for x in reply.get("locked_out", ())}
         return [name for name in self.ring.nodes if name in reported]
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether this is a new ring: it has just started, holds no data and has had no failure."""
+        is_unchanged = self.ring.version == 1
+        return is_unchanged and bool(self.replies) and all(map(self._is_new, self.replies.values()))
+
+    def _is_new(self, reply: reports.Status) -> bool:
+        if reply.get("up_ms", STARTUP_MS) >= STARTUP_MS or reply.get("draining"):
+            return False
+        # A node that is counting may have keys that it does not report yet.
+        has_data = reply["keys"] or reply.get("counting") or any(reply["hints"].values())
+        if has_data or reply.get("began_empty") or reply.get("corrupt") or permanent_loss(reply):
+            return False
+        # A peer that is missing must not have been reachable before.
+        links = {peer: reports.LinkStats(*x[:6]) for peer, x in reply.get("links", {}).items()}
+        return not any(
+            state == "up" or (peer in links and links[peer].least_ms >= 0)
+            for peer, state in reply["peers"].items()
+            if state == "down" or (peer in self.ring.nodes and peer not in self.replies)
+        )
 
     def by_site(self) -> dict[str, Survey]:
         """Return a survey of each site by name, or this one as "" if the ring has a single site."""
@@ -220,7 +243,7 @@ class Survey(NamedTuple):
 
     @property
     def set_aside(self) -> dict[str, tuple[int, str]]:
-        """Each node's count of keys held for review, and its address. Includes removed nodes."""
+        """Each node's count of quarantined keys, and its address. Includes removed nodes."""
         by_node = {}
         for name, reply in self.replies.items():
             if keys := reply.get("set_aside"):
@@ -428,8 +451,8 @@ def describe_partition(survey: Survey) -> str:
 
 
 def describe_quarantine(name: str, keys: int) -> str:
-    """Describe the keys that a node holds for operator review."""
-    return f"{name} has set aside {plural(keys, 'key')} that may have been deleted"
+    """Describe the keys that a node has quarantined."""
+    return f"{name} has quarantined {plural(keys, 'key')} that may have been deleted"
 
 
 def permanent_loss(reply: reports.Status) -> reports.Loss | None:

@@ -12,23 +12,17 @@ PHASES = ("stable", "copying", "switched", "done")
 
 
 def transfer_rows(replies: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
-    """Format each transfer. Copies are first, because they take the longest."""
+    """Format each transfer that has begun. Copies are first, because they take the longest."""
     items = [item for reply in replies.values() for item in reply.get("transfers", ())]
+    items = [item for item in items if item["what"] != "propose"]
     for item in sorted(items, key=lambda item: (item["what"], item["arc"])):
         sources = ", ".join(source for source in item["from"] if source != item["to"])
         yield (
             item["what"],
             f"{item['arc']:,}",
             f"{sources or '–'} → {item['to'] or '–'}",
-            _phase(item),
+            PHASES[item["phase"]] if 0 <= item["phase"] < len(PHASES) else str(item["phase"]),
             f"{item['rows']:,}" if item["rows"] else "–",
             size_text(item["bytes"]) if item["bytes"] else "–",
             duration_text(item["since_ms"] / 1000),
         )
-
-
-def _phase(item: reports.Transfer) -> str:
-    """Name a transfer's phase. A proposed move shows "–", as its phase is the previous move's."""
-    if item["what"] == "propose":
-        return "–"
-    return PHASES[item["phase"]] if 0 <= item["phase"] < len(PHASES) else str(item["phase"])

@@ -99,7 +99,7 @@ def _pages(
             owners = ring.owners[partition]
             usable = [x for x in owners if x not in skipped and (x, partition) not in unsynced]
             if not usable:
-                why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
+                why = reasons({x: skipped.get(x, "has not synced it yet") for x in owners})
                 raise Unhealthy(f"partition {partition} cannot be read: {why}")
             usable = [name for name in usable if name not in down] or usable
             usable = [name for name in usable if name in local] or usable

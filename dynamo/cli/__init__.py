@@ -1,4 +1,4 @@
-"""The command line: `dynamo COMMAND`, in packages that are the groups of `dynamo --help`.
+"""The command line: `dynamo COMMAND`, in these packages:
 
     change       changing the ring
     values       keys and values

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from dynamo.cli.command_table import COMPLETE
-from dynamo.cli.common.shared import Shell, command
+from dynamo.cli.common.shared import NO_RING, Shell, command
 from dynamo.cli.version import version as version  # its import path in 0.1.0
 
 _WHERE = {
@@ -15,10 +15,10 @@ _WHERE = {
 }
 
 
-@command(examples="\n".join(_WHERE.values()))
+@command(examples="\n".join(_WHERE.values()), common_help=NO_RING)
 @click.argument("name", type=click.Choice(list(_WHERE)), metavar="bash|zsh|fish")
 def completion(shell: Shell, name: str) -> None:
-    """Print a shell completion script for commands and options."""
+    """Print a shell completion script for commands and options, in bash, zsh or fish."""
     from click.shell_completion import get_completion_class
 
     from dynamo.cli.group import cli

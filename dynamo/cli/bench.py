@@ -6,7 +6,6 @@ import os
 import re
 import sys
 from contextlib import ExitStack
-from copy import copy
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,7 +45,11 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
     dynamo bench --p99 20ms                 find the highest rate that does
     dynamo bench workloads/workloadb        run a YCSB property file
     dynamo bench b --records orders.csv     use your own records as values
-    """
+    """,
+    common_help={
+        "url": "Ring to test. Default: DYNAMO_URL, or else a temporary ring.",
+        "timeout": "Timeout of each operation. Default: 1s, or twice --p99 if that is longer.",
+    },
 )
 @click.argument("name", metavar="[WORKLOAD]", default="a")
 @click.option("--rate", type=float, metavar="N", help="Operations per second. Default: search.")
@@ -57,12 +60,17 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
 @click.option("--records", metavar="FILE", help="Use JSON Lines or CSV records as values.")
 @click.option("--encoding", metavar="NAME", help="Encoding of --records, if it is not Unicode.")
 @click.option("--delimiter", metavar="CHAR", help="CSV cell separator. Default: detected.")
-@click.option("--header-line", type=click.IntRange(min=1), metavar="N", help="CSV header's line.")
+@click.option("--header-line", type=click.IntRange(min=1), metavar="N", help="CSV header line.")
 @click.option(
     "--processes", type=click.IntRange(1, 64), metavar="N",
     help="Load generator processes. Default: half the cores, up to 4.",
 )  # fmt: skip
-@click.option("--out", type=Path, metavar="DIR", help="Save the result and a report with plots.")
+@click.option(
+    "--out",
+    type=Path,
+    metavar="DIR",
+    help="Save the result and a report with plots. Requires dynamo-ring[bench].",
+)
 @click.option("--yes", "-y", is_flag=True, help="Do not ask before loading an existing ring.")
 def bench(
     shell: Shell, name: str, rate: float | None, p99: str, seconds: float | None,
@@ -117,17 +125,6 @@ def bench(
         page.save(result, out)
         shell.notify(f"Report: {page.write([(result, report, plots.of_run(result))], out)[0]}")
     return EXITS[result["verdict"]]
-
-
-# Unlike other commands, this one never connects to a default address.
-_HELP = {
-    "url": "Ring to test. Default: DYNAMO_URL, or else a temporary ring.",
-    "timeout": "Timeout of each operation. Default: 1s, or twice --p99 if that is longer.",
-}
-bench.params = [copy(param) for param in bench.params]
-for _param in bench.params:
-    if isinstance(_param, click.Option) and _param.name in _HELP:
-        _param.help = _HELP[_param.name]
 
 
 def _settings(

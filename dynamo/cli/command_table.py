@@ -40,6 +40,7 @@ COMMANDS = {
     "backup": "dynamo.cli.nodes.backup:backup",
     "restore": "dynamo.cli.nodes.backup:restore",
     "salvage": "dynamo.cli.nodes.salvage:salvage",
+    "quarantine": "dynamo.cli.nodes.aside:quarantine",
     "aside": "dynamo.cli.nodes.aside:aside",
     "node": "dynamo.cli.nodes.node:node",
     "config": "dynamo.cli.nodes.config:config",
@@ -49,66 +50,66 @@ COMMANDS = {
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
-# The sections of `dynamo --help`, defined here so that help does not import the commands.
+# The sections of `dynamo --help`, defined here so that help does not import the commands. They list
+# every command except hidden aliases.
 SECTIONS = {
     "Start here": {
         "demo": "Watch a ring survive a node failure and a network partition",
         "docs": "Show or search the manual",
+        "config": "Create, check and show node configuration files",
+        "node": "Start, drain, compact or stop a node",
+        "put": "Store a value under a key",
+        "get": "Print the value of a key",
+        "delete": "Delete a key",
+        "scan": "List keys",
+        "status": "Show a table of the nodes, their state and their data",
+        "health": "For scripts: exit with 0 if the ring is healthy, or wait for it",
+        "doctor": "Run every check, including early warnings, and suggest fixes",
+        "console": "Show health, metrics and keys in a web browser",
+    },
+    "Backup and recovery": {
+        "backup": "Save a snapshot of every node's data directory",
+        "export": "Save keys and values as JSON lines",
+        "restore": "Rebuild a stopped node's data directory from its backup",
+        "rollback": "Undo writes: reset keys of a running ring to a backup or export",
+        "import": "Add keys to a running ring from JSON, CSV or another database",
+        "salvage": "Recover readable keys from a corrupt data directory",
+        "quarantine": "Export, restore or purge keys that may have been deleted",
     },
     "Keys and values": {
-        "get": "Print the value of a key",
-        "put": "Store a value under a key",
-        "delete": "Delete a key",
         "add": "Store a value only if the key has none",
         "touch": "Change when a key expires",
         "ttl": "Print the seconds until a key expires",
         "watch": "Print a key or a group, and then each change",
+        "range": "List the keys of a group in order",
         "siblings": "List the concurrent values of a key",
         "resolve": "Replace the siblings of a key with a single value",
         "explain": "Show each replica's version of a key and why they differ",
-    },
-    "Many keys": {
         "bucket": "Show or set bucket properties, or empty a bucket",
-        "scan": "List keys",
-        "range": "List the keys of a group in order",
-        "top": "List the largest keys, the keys with most siblings, or the hottest keys",
-        "import": "Import JSON, CSV, or the export of another database",
-        "export": "Export keys and values as JSON lines",
-        "rollback": "Restore a bucket, prefix or key from a backup or export",
+        "top": "List the largest keys, the hottest, or those with most siblings",
     },
-    "The ring": {
-        "status": "Show all nodes and the health of the ring",
-        "health": "Report health as an exit code, or wait for a healthy ring",
-        "doctor": "Diagnose problems and suggest fixes",
-        "console": "Show health, metrics and keys in a web browser",
+    "Administration": {
+        "cluster": "Change the ring's nodes, sites and replication factor",
+        "tasks": "Show committed ring changes; follow, abort or resume one",
+        "transfers": "Show partition transfers between nodes",
+        "repair": "Run anti-entropy repair now, or show its progress",
+        "keys": "Manage access keys, the credentials of clients and nodes",
+    },
+    "Diagnostics": {
         "ring": "Show partition ownership, or the replicas of a key",
         "hints": "Show writes awaiting hinted handoff",
         "links": "Show connectivity and latency between nodes",
         "gossip": "Show whether all nodes agree on the ring state",
-        "repair": "Run anti-entropy repair now, or show its progress",
-    },
-    "Changing the ring": {
-        "cluster": "Change nodes, sites and replicas: stage, plan, commit",
-        "tasks": "Show committed changes; follow, abort or resume one",
-        "transfers": "Show partition transfers between nodes",
-    },
-    "Nodes": {
-        "node": "Start, drain, compact or stop a node",
-        "backup": "Back up the data of every node",
-        "restore": "Restore a node's data from a backup",
-        "aside": "Export, restore or purge keys held for operator review",
-        "salvage": "Recover readable keys from a data directory",
         "metrics": "Print a node's metrics in Prometheus format",
-        "config": "Create, check and show node configuration files",
-        "keys": "Manage access keys and their permissions",
+        "version": "Show the versions of this program and of reachable nodes",
     },
-    "More": {
+    "Tools": {
         "gateway": "Serve the ring over HTTP, for programs in any language",
         "bench": "Test a ring against a throughput and latency goal",
         "sim": "Search for protocol bugs with the simulator",
         "completion": "Print a shell completion script",
-        "version": "Show the versions of this program and of reachable nodes",
     },
 }
+
 # The environment variable that a shell sets to request tab completion.
 COMPLETE = "_DYNAMO_COMPLETE"

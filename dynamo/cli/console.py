@@ -40,7 +40,7 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
     """Show the ring's health, metrics and keys in a web browser.
 
     The console is read-only and listens on loopback. The link that it prints contains a random
-    access token. Requires the web extra.
+    access token. Requires dynamo-ring[web].
     """
     web.require("dynamo console")
     from dynamo.admin.client import AdminClient

@@ -85,7 +85,7 @@ def gateway(
     """Serve the ring over HTTP, for programs in any language.
 
     The routes are described at /openapi.json. Health checks can use /livez and /readyz. Requires
-    the web extra.
+    dynamo-ring[web].
     """
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens

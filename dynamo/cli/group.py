@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from contextvars import copy_context
 from importlib import import_module
+from itertools import takewhile
 from typing import Any
 
 import click
@@ -53,9 +54,9 @@ class LazyGroup(CommandGroup):
     table=COMMANDS,
     examples="""
     dynamo demo                        watch a ring survive failures
-    dynamo config init --nodes 3       configure a three-node ring
-    dynamo put cart:7 '["tea"]' --as json
-    dynamo explain cart:7              inspect the replicas of a key
+    dynamo docs tutorial               read a page of the manual
+    dynamo config init ring --nodes 3  configure a three-node ring
+    dynamo put greeting hello          store a value in a running ring
     """,
     context_settings={**CONTEXT, "ignore_unknown_options": True},
     invoke_without_command=True,
@@ -64,6 +65,8 @@ class LazyGroup(CommandGroup):
 @click.pass_context
 def cli(ctx: click.Context, version: bool) -> None:
     """A highly available, eventually consistent key-value store.
+
+    `dynamo docs` shows the manual, and `dynamo help COMMAND` the options of a command.
 
     Commands connect to --url, which defaults to DYNAMO_URL and then to dynamo://127.0.0.1:7001. One
     reachable node is enough. Use --json for machine-readable output and --timeout to limit waiting.
@@ -79,6 +82,8 @@ def cli(ctx: click.Context, version: bool) -> None:
 
 def dispatch(args: list[str]) -> int:
     """Run the command in `args`, turning expected errors into a message and an exit code."""
+    if args[:1] == ["help"]:
+        args = [*takewhile(lambda word: not word.startswith("-"), args[1:]), "--help"]
     # The copy limits `suggest.running` to this command and its error message.
     return copy_context().run(_dispatch, args)
 

@@ -376,12 +376,14 @@ def _free_name(path: Path) -> Path:
     return candidate
 
 
-def load_settings(file: Path) -> Settings:
+def load_settings(file: Path, backup: Path = Path("BACKUP")) -> Settings:
     """Load a node's settings without creating a secret, which the backup may supply."""
     from dynamo.server.config import load
 
     if not file.exists() and not is_fileless(file, os.environ):
+        saved = (backup if (backup / MANIFEST).exists() else backup / "NODE") / CONFIG_FILE
         raise ConfigError(
-            f"there is no configuration file {file}: you can use the copy in the backup"
+            f"there is no configuration file {file}: specify the node's file with -c FILE. If it "
+            f"is lost, first copy {saved} to its place"
         )
     return load(file, os.environ, make=False, insecure=True)  # no port is opened

@@ -7,13 +7,13 @@ from importlib.util import find_spec
 from typing import Any
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-INSTALL = "pip install prometheus-client"
+INSTALL = "pip install 'dynamo-ring[metrics]'"
 
 
 def missing_dependency() -> str:
     """An error message if prometheus-client is not installed, otherwise ""."""
     if find_spec("prometheus_client") is None:
-        return f"metrics need the package prometheus-client: {INSTALL}"
+        return f"metrics require prometheus-client. Run {INSTALL}"
     return ""
 
 

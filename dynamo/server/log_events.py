@@ -81,7 +81,7 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "left the ring": (INFO, "all data has been transferred: this node has left the ring", "node"),
     "left": (INFO, "all data has been transferred: this node has left the ring", ""),
     "dropped": (INFO, "transferred rows to their new replicas and deleted them locally", "what"),
-    "discarded": (WARNING, "removed with --discard: all rows of this node were erased", "rows"),
+    "discarded": (WARNING, "removed with --discard: all rows of this node were purged", "rows"),
     "rolled back": (
         WARNING,
         "the data directory is an old copy: other nodes know of a later boot of this node. It "
@@ -92,7 +92,7 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "set aside": (
         WARNING,
         "this node missed a tombstone purge: its rows in the partition are quarantined (see "
-        "dynamo aside), and will be fetched again from other replicas",
+        "dynamo quarantine), and will be fetched again from other replicas",
         "arc, rows, hints",
     ),
     "hint corrupt": (WARNING, "dropped a corrupt hint", "key"),

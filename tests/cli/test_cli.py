@@ -23,6 +23,7 @@ from dynamo.admin import key_view
 from dynamo.admin.buckets import describe_properties
 from dynamo.admin.connection import Topology
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
+from dynamo.admin.explain import next_step, notes
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
@@ -30,6 +31,7 @@ from dynamo.admin.suggest import shell_word
 from dynamo.admin.survey import Survey
 from dynamo.cli.command_table import COMMANDS, SECTIONS
 from dynamo.cli.common import exits, show
+from dynamo.cli.common.guesses import GUESSES
 from dynamo.cli.common.progress import progress
 from dynamo.cli.common.shared import DURATION, command
 from dynamo.cli.group import cli
@@ -47,11 +49,19 @@ from dynamo.client.formatting import (
 )
 from dynamo.client.parsing import parse_key
 from dynamo.core.cluster.ring import Member, OwnershipTable, full_key
+from dynamo.core.values.crdt import CRDT_TAG
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
+from dynamo.sim.runs.profiles import PROFILES
+from tests.support.commands import run_text
 from tests.support.stalls import ignore_stalls
 
 NOBODY = "dynamo://127.0.0.1:9"
+# The commands that do not connect to a ring.
+WITHOUT_URL = (
+    *("cluster init", "completion", "config", "demo", "docs", "keys init", "keys renew"),
+    *("node start", "restore", "salvage", "sim"),
+)
 
 
 def every_command() -> list[tuple[str, click.Command]]:
@@ -78,11 +88,10 @@ def test_help_begins_with_examples_and_names_the_common_options(
         assert main([*words.split(), flag]) == exits.OK
         out = capsys.readouterr().out
         assert out.startswith("Examples:\n  ")
-        assert f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
-        # The simulator, restore and salvage do not need a running ring.
-        alone = words.startswith(("sim", "restore", "salvage"))
-        common = ["--json"] if alone else ["--json", "--url", "--timeout"]
-        assert [option for option in common if option not in out] == []
+        assert command.hidden or f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
+        assert "--json" in out
+        assert ("  --url URL" in out) != words.startswith(WITHOUT_URL)
+        assert ("  --timeout TIME" in out) == (words == "demo" or not words.startswith(WITHOUT_URL))
         assert max(map(len, out.splitlines())) <= 100
 
 
@@ -92,7 +101,9 @@ def test_no_command_prints_help(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().out.startswith("Examples:")
 
 
-@pytest.mark.parametrize(("words", "command"), [x for x in every_command() if " " in x[0]], ids=str)
+@pytest.mark.parametrize(
+    ("words", "command"), [x for x in every_command() if " " in x[0] and not x[1].hidden], ids=str
+)
 def test_group_help_shows_whole_summaries(
     words: str, command: click.Command, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -109,7 +120,57 @@ def test_rotate_help_names_its_default_file(capsys: pytest.CaptureFixture[str]) 
 
 def test_every_command_is_listed_once_in_the_help() -> None:
     listed = [name for commands in SECTIONS.values() for name in commands]
-    assert sorted(listed) == sorted(COMMANDS)
+    assert sorted([*listed, "aside"]) == sorted(COMMANDS)
+
+
+def test_help_leads_with_a_dozen_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    first = run_text(capsys, "--help")[0].partition("Start here:\n")[2].partition("\n\n")[0]
+    assert [line.split()[0] for line in first.splitlines()] == [
+        "demo", "docs", "config", "node", "put", "get", "delete", "scan", "status", "health",
+        "doctor", "console",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("alias", "preferred"), [("aside", "quarantine"), ("cluster init", "config init")]
+)
+def test_alias_is_hidden_and_has_the_help_of_its_command(
+    alias: str, preferred: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    *parent, name = alias.split()
+    assert f"\n  {name} " not in run_text(capsys, *parent, "--help")[0]
+    original = run_text(capsys, *preferred.split(), "--help")[0].partition("Usage:")[2]
+    text = run_text(capsys, *alias.split(), "--help")[0]
+    assert text.endswith(f"An alias of `dynamo {preferred}`.\n" + original.partition("\n")[2])
+
+
+@pytest.mark.parametrize("words", [[], ["node"], ["node", "stop"]])
+def test_help_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_text(capsys, "help", *words) == run_text(capsys, *words, "--help")
+
+
+def test_help_command_runs_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_text(capsys, "help", "put", "--", "k") == run_text(capsys, "put", "--help")
+
+
+@pytest.mark.parametrize(("words", "command"), every_command(), ids=lambda value: str(value))
+def test_help_describes_every_option_in_standard_terms(words: str, command: click.Command) -> None:
+    options = [x for x in command.params if isinstance(x, click.Option) and not x.hidden]
+    assert [option.name for option in options if not option.help] == []
+    text = " ".join([command.help or "", *(option.help or "" for option in options)])
+    avoided = r"\b(arcs?|owners|stand-ins?|doors?|damaged|aside|answers?|erased?|\w{3,}ize[ds]?)\b"
+    assert re.findall(avoided, text) == []
+
+
+def test_help_names_every_simulator_profile() -> None:
+    (option,) = (x for x in dict(every_command())["sim run"].params if x.name == "profile")
+    assert re.findall(r"(\w+)(?:,| or|\.)", option.help) == list(PROFILES)
+
+
+def test_guesses_suggest_existing_commands_for_missing_ones() -> None:
+    commands = {words for words, _ in every_command()}
+    assert GUESSES.keys() <= commands
+    assert commands.isdisjoint(guess for guesses in GUESSES.values() for guess in guesses)
 
 
 def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> None:
@@ -127,6 +188,15 @@ def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> N
         (["stauts"], "did you mean status"),
         (["node", "strat"], "did you mean start"),
         (["frobnicate"], "available: "),
+        (["node", "list"], "did you mean 'dynamo status'?"),
+        (["node", "status"], "did you mean 'dynamo status'?"),
+        (["node", "info"], "available: "),
+        (["node", "stop", "n2"], "with -c FILE"),
+        (["node", "start", "n2"], "with -c FILE"),
+        (
+            ["restore", "saved", "-c", "absent.toml"],
+            "-c FILE. If it is lost, first copy saved/NODE/",
+        ),
         (["get", "k", "--tiemout", "3"], "--timeout"),
         (["put", "k", "v", "--contxt", "x"], "--context"),
         (["--url", NOBODY, "status"], "must follow the command"),
@@ -717,6 +787,26 @@ def test_unknown_actor_is_attributed_to_the_only_unresponsive_node() -> None:
     assert key_view.dot_text(seen, (B, 4)) == "n2:4"
     seen = view(*answers[:2], n2="down")
     assert key_view.dot_text(seen, (B, 4)) == "?bbbb:4"
+
+
+def test_unknown_actor_may_be_a_departed_node_once_the_ring_has_changed() -> None:
+    row = obj(entry(B, 4, value(4, "p1")))
+    replies = {name: key_reply(name, row) for name in ("n1", "n3", "n4", "n5")}
+    seen = key_view.view_of(replies, {"n2": "down"}, {}, NOW_MS, ring_has_changed=True)
+    assert key_view.dot_text(seen, (B, 4)) == "?bbbb:4"
+    assert "a node that has left the ring" in notes(seen, [])[0]
+    assert notes(view(key_reply("n1", obj(entry(B, 4, value(4, "p1"), here=True)))), []) == []
+
+
+@pytest.mark.parametrize(("tag", "command"), [(CRDT_TAG, "get"), (b"\x01", "resolve")])
+def test_explain_suggests_resolving_siblings_unless_they_merge(tag: bytes, command: str) -> None:
+    payload = b64encode(tag + b"x").decode()
+    row = obj(
+        entry(A, 1, value(1, "p1", payload=payload)), entry(B, 1, value(1, "p2", payload=payload))
+    )
+    seen = view(*(key_reply(name, row) for name in ("n1", "n2", "n3")))
+    assert next_step(seen, "k").startswith(f"dynamo {command} k")
+    assert ("no action is needed" in key_view.reason(seen)) == (command == "get")
 
 
 def test_put_with_two_dots_is_one_value_superseded_with_its_first_dot() -> None:

@@ -500,7 +500,7 @@ def test_status_shows_joining_node_remaining_partitions_and_next_command(
     moving: FakeRing, capsys: Out
 ) -> None:
     text = command_text(capsys, "status")
-    assert "ring v37 (all agree)" in text
+    assert "ring state: all agree" in text
     assert re.search(r"n5 .* up, joining \+\d+ ", text)
     assert re.search(r"n1 .* up, −\d+ ", text)
     assert "CHANGING: all keys are readable and writable" in text
@@ -576,9 +576,7 @@ def test_member_that_refuses_requests_is_unhealthy(ring: FakeRing, capsys: Out) 
 # --- transfers, gossip, drain -------------------------------------------------------------------
 
 
-def test_transfers_lists_active_copies_first_and_explains_waits(
-    moving: FakeRing, capsys: Out
-) -> None:
+def test_transfers_lists_active_copies_and_explains_waits(moving: FakeRing, capsys: Out) -> None:
     copy = {"what": "copy", "arc": 3, "from": ["n1", "n3"], "to": "n5", "phase": 1}
     wait = copy | {"what": "propose", "arc": 1, "phase": 0, "rows": 0, "bytes": 0}
     copy |= {"rows": 1204, "bytes": 96_000, "since_ms": 4200, "why": "", "retry_ms": 0}
@@ -586,8 +584,7 @@ def test_transfers_lists_active_copies_first_and_explains_waits(
     moving.transfers = {"n5": [wait, copy]}
     text = command_text(capsys, "transfers")
     assert re.search(r"copy +3  n1, n3 → n5  copying  1,204  94 KiB", text)
-    assert text.index("copy ") < text.index("propose")
-    assert re.search(r"propose +1  n1, n3 → n5  – ", text)
+    assert "propose" not in text
     assert "waiting  n5, partition 1: n4 is down; retrying in 2.5 s" in text
     assert "n5 is receiving 4.7 MiB/s of at most 5.0 MiB/s." in text
     result = command_json(capsys, "transfers")

@@ -15,12 +15,13 @@ from dynamo.admin.health.checks import CHECKS
 from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
-from dynamo.admin.survey import Survey
+from dynamo.admin.survey import STARTUP_MS, Survey
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring as Local
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
+from tests.support.commands import Out, run_json, run_text
 
 NAMES = ("n1", "n2", "n3")
 HOUR_MS = 3_600_000
@@ -295,8 +296,7 @@ def test_catch_up_progress_is_reported() -> None:
     replies["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
     given = check_input(replies)
     assert verdict(given).problems == [
-        "n2 may lack writes: 312 of its 614 partitions are not yet confirmed in sync with "
-        "other replicas",
+        "n2 may lack writes: 312 of its 614 partition replicas are not yet confirmed in sync",
         "n2 is still counting its keys, in 1 partition",
     ]
     replies["status"]["n1"].update(behind={"arcs": 8, "of": 614}, counting=1)
@@ -341,6 +341,101 @@ def test_clock_difference_within_request_latency_is_not_skew() -> None:
     assert findings(given._replace(survey=given.survey._replace(query_s=1.0))) == {}
 
 
+def test_doctor_shows_standard_names_and_keeps_those_of_its_json(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    replies = healthy_replies()
+    replies["status"]["n1"]["door"] = "open"
+    monkeypatch.setattr("dynamo.cli.monitor.doctor.collect_all", lambda _: check_input(replies))
+    text, _ = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    shown = {line.split()[1] for line in text.splitlines() if line.startswith(("ok", "PROBLEM"))}
+    report = run_json(capsys, "doctor", code=exits.UNHEALTHY)
+    assert {*report["checks"]} - shown == {
+        "keys", "speed", "doors", "copies", "comparing", "damage", "losses", "aside",
+    }  # fmt: skip
+    assert shown - {*report["checks"]} == {
+        "quorum", "latency", "auth", "replication", "anti-entropy", "corruption", "lost-keys",
+        "quarantine",
+    }  # fmt: skip
+    assert [finding["check"] for finding in report["findings"]] == ["doors"]
+    assert report["passed"] == [name for name in report["checks"] if name != "doors"]
+
+
+# --- a new ring -----------------------------------------------------------------------------------
+
+
+def new_ring() -> Replies:
+    """Return the responses of empty nodes that started a second ago and still suspect n1."""
+    replies = healthy_replies()
+    for name, status in replies["status"].items():
+        status.update(up_ms=1_000, keys=0, behind={"arcs": 8, "of": 8})
+        status["peers"].update({} if name == "n1" else {"n1": "suspect"})
+    return replies
+
+
+def test_new_ring_is_starting_but_not_healthy(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> None:
+    monkeypatch.setattr(
+        "dynamo.admin.health.report.collect_basic", lambda _: check_input(new_ring())
+    )
+    monkeypatch.delenv("DYNAMO_URL", raising=False)
+    assert run_text(capsys, "health", code=exits.UNHEALTHY) == (
+        "STARTING: the ring is starting, and is waiting for its nodes to connect and sync.\n",
+        "\nNext: dynamo health --wait 60s\n",
+    )
+    health = verdict(check_input(new_ring()))
+    assert health.level == "recovering"
+    assert [finding.what for finding in health.findings] == [
+        "n1 is starting, and has not connected to all nodes yet",
+        "n1, n2 and n3 are starting",
+    ]
+
+
+def test_new_ring_names_the_nodes_that_have_not_started() -> None:
+    replies = new_ring()
+    kill_n3(replies)
+    health = verdict(check_input(replies))
+    assert health.level == "degraded"
+    assert health.sentence == "the ring is starting, and is waiting for n3 to respond."
+    assert health.problems[0].startswith("n3 is down")
+
+
+def kill_n3_after_contact(replies: Replies) -> None:
+    kill_n3(replies)
+    replies["status"]["n1"]["links"] = {"n3": [1, 1, 4, 0, 3, 1]}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"keys": 1},
+        {"counting": 8},
+        {"hints": {"n1": 1}},
+        {"up_ms": STARTUP_MS},
+        {"draining": True},
+        {"began_empty": True},
+        {"corrupt": 1},
+        {"gaps": lost("gone")},
+        kill_n3_after_contact,
+    ],
+    ids=lambda change: getattr(change, "__name__", None) or next(iter(change)),
+)
+def test_ring_with_data_or_a_failure_is_not_starting(change: Any) -> None:
+    replies = new_ring()
+    if callable(change):
+        change(replies)
+    else:
+        replies["status"]["n2"].update(change)
+    health = verdict(check_input(replies))
+    assert health.label == health.level.upper()
+    assert any("may lack writes" in problem for problem in health.problems)
+
+
+def test_new_ring_reports_problems_that_are_not_part_of_starting() -> None:
+    replies = new_ring()
+    replies["status"]["n2"]["writable"] = False
+    assert "its disk is full" in verdict(check_input(replies)).sentence
+
+
 # --- a real ring ----------------------------------------------------------------------------------
 
 
@@ -348,9 +443,6 @@ def test_clock_difference_within_request_latency_is_not_skew() -> None:
 def ring() -> Iterator[Local]:
     with local(nodes=3, suspicion_ms=800) as ring:
         yield ring
-
-
-Out = pytest.CaptureFixture[str]
 
 
 @pytest.mark.net
@@ -410,4 +502,4 @@ def test_metrics_are_available_on_the_client_port(
     assert "members: n1, n2 and n3" in capsys.readouterr().err
     monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
     assert main(["metrics"]) == exits.USAGE
-    assert "pip install prometheus-client" in capsys.readouterr().err
+    assert "pip install 'dynamo-ring[metrics]'" in capsys.readouterr().err

@@ -513,7 +513,7 @@ def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
     )
     assert "between this machine and 127.0.0.1:5" in finding.fix
     (finding,) = nodes(CheckInput(survey._replace(probes={"n5": OPEN}), Membership({}, {}, [])))
-    assert finding.why == "other nodes can reach it, but this command timed out"
+    assert finding.why == "other nodes can reach it, but a request from here timed out"
 
 
 @contextmanager

@@ -107,7 +107,7 @@ def test_version_is_printed_when_the_ring_denies_access(
     ("alone", "fix"),
     [
         (20, f"20 keys have writes stored only on the duplicate: "
-             f"dynamo aside --url dynamo://{DUPLICATE} > "
+             f"dynamo quarantine --url dynamo://{DUPLICATE} > "
              f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {DUPLICATE}"),
         (1, "1 key has a write stored only on the duplicate"),
         (0, f"stop the one at {DUPLICATE}; it has no unreplicated writes"),

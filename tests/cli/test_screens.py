@@ -88,6 +88,14 @@ def test_status_does_not_truncate_names_addresses_or_hints(capsys):
     assert f"120,400 → {LONG[1]}" in " ".join(" ".join(lines).split())
 
 
+def test_status_says_when_key_counts_include_tombstones(ring, monkeypatch, capsys):
+    note = "KEYS includes deleted keys whose tombstones have not been purged yet."
+    assert note not in screen(capsys, "status")
+    deleted, status = {"keys": 5, "since_wall_ms": 1, "kept_by": {}}, ring._status
+    monkeypatch.setattr(ring, "_status", lambda name: status(name) | {"deleted": deleted})
+    assert note in screen(capsys, "status")
+
+
 def test_repair_status_does_not_wrap_numbers(capsys):
     cells = rows(screen(capsys, "repair status"))
     assert [row[0] for row in cells] == NAMES
@@ -107,7 +115,7 @@ def test_disagreeing_groups_are_listed_in_natural_order(ring, capsys):
         ring.nodes[name].state = "up"
     output = " ".join(" ".join(screen(capsys, "status")).split())
     assert (
-        f"not all agree: n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in output
+        f"not all agree (n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in output
     )
 
 

@@ -56,6 +56,28 @@ def test_json_and_suggestions_survive_an_ascii_terminal(monkeypatch):
     assert show.json_line("é", terminal) == '"\\u00e9"'
 
 
+@pytest.mark.parametrize(
+    ("name", "options", "repeats_url"),
+    [
+        ("status", {}, False),
+        ("health --wait 60s", {}, False),
+        ("tasks", {"wait": True}, False),
+        ("tasks", {"abort": True}, True),
+        ("tasks c1 --resume", {}, True),
+        ("repair", {}, True),
+        ("cluster commit", {}, True),
+    ],
+)
+def test_only_commands_that_change_something_repeat_the_environment(
+    monkeypatch, name, options, repeats_url
+):
+    monkeypatch.setenv("DYNAMO_URL", "dynamo://db1:7001")
+    with suggest.targeting(None, None):
+        assert ("--url dynamo://db1:7001" in suggest.command(name, **options)) == repeats_url
+    with suggest.targeting("dynamo://db2:7001", None):
+        assert "--url dynamo://db2:7001" in suggest.command(name, **options)
+
+
 @pytest.fixture(scope="module")
 def ring():
     with dynamo.local(nodes=1, durability="memory", partitions=8) as ring:

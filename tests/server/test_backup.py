@@ -104,6 +104,7 @@ def test_backup_and_restore_report_success_and_errors(
     assert "dynamo restore" in err
     out, _ = run_text(capsys, "backup", str(saved), code=exits.UNHEALTHY)
     assert "already exists" in out
+    assert "SKIPPED: the existing backups" in out
     file = str(ring.path / "n1" / "node.toml")
     for args, said in (
         ((str(saved / "n1"), "-c", file), "n1 is running"),

@@ -294,7 +294,7 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
-    with pytest.raises(StartError, match="pip install prometheus-client"):
+    with pytest.raises(StartError, match=r"pip install 'dynamo-ring\[metrics\]'"):
         HttpProcess("n1", Address(HOST, 1))
 
 

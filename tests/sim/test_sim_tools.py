@@ -437,7 +437,7 @@ def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     assert "FAILED seed 0 at " in out
     assert "an invariant was violated: I" in out
     assert "settings" in out
-    assert f"dynamo sim shrink 0 --profile short --plant {BUG}" in out
+    assert f"dynamo sim shrink 0 --profile short --bug {BUG}" in out
     assert " puts " in out
     assert out.endswith("FAILED: 1 seed of 1.\n")
 

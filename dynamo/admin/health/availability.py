@@ -27,7 +27,7 @@ ZONE, SITE = "zone=", "site="
 
 @dataclass(frozen=True)
 class BucketAvailability:
-    """The shares of a bucket's keys, from 0 to 1, that cannot be read at `r` or written at `w`.
+    """The shares of a bucket's keys, from 0 to 1, `unreadable` at `r` and `unwritable` at `w`.
 
     `bucket` is None for the ring's default levels, which apply to buckets that set none. In a ring
     with several sites, the shares apply to the clients of `site`.

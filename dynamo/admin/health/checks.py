@@ -44,7 +44,6 @@ from dynamo.admin.health.node_checks import (
 )
 from dynamo.admin.survey import (
     LOSS_FIX,
-    StatusReplies,
     Survey,
     describe_loss,
     describe_quarantine,
@@ -183,7 +182,7 @@ def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
             True,
             nodes=tuple(unsure),
         )
-    yield from _behind(inputs.survey.replies)
+    yield from _behind(inputs.survey)
     away = inputs.survey.unavailable
     for name, reply in inputs.repair.items():
         for peer, count in reply.get("missed", {}).items():
@@ -216,15 +215,22 @@ def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
             )
 
 
-def _behind(replies: StatusReplies) -> Iterator[Finding]:
+def _behind(survey: Survey) -> Iterator[Finding]:
+    replies = survey.replies
     behind = {name: x["behind"] for name, x in replies.items() if x.get("behind", {}).get("arcs")}
     if behind:
         left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
+        what = (
+            f"may lack writes: {left:,} of {_its(behind)} {of:,} partition replicas are not yet "
+            "confirmed in sync"
+        )
+        effect = "reads with r = 1 may return stale values"
+        if survey.is_starting:
+            what, effect = f"{_is(behind)} starting", ""
         yield Finding(
-            f"{join_words(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
-            "are not yet confirmed in sync with other replicas",
+            f"{join_words(behind)} {what}",
             f"{suggest.from_node(WAIT_COMMAND)}; {suggest.command('repair status')} shows progress",
-            "reads with r = 1 may return stale values",
+            effect,
             RECOVERING,
             True,
             nodes=tuple(behind),
@@ -317,9 +323,9 @@ def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             f"{describe_quarantine(name, count)}: it missed a tombstone purge, so it cannot "
             "distinguish live keys from deleted ones",
-            f"{suggest.command('aside', node=name)} > kept.jsonl exports them for review; "
-            f"then {suggest.command('aside', node=name, offer=True)} returns them to the "
-            "ring, or --forget purges them",
+            f"{suggest.command('quarantine', node=name)} > kept.jsonl exports them for review; "
+            f"then {suggest.command('quarantine', node=name, restore=True)} returns them to the "
+            "ring, or --purge deletes them",
             "these values are not readable unless an operator restores them",
             DEGRADED,
             nodes=(name,),
@@ -410,7 +416,7 @@ def large_groups(inputs: CheckInput) -> Iterator[Finding]:
             f"{which} in bucket {key_text(bytes.fromhex(bucket))}{hidden} has {count:,} rows, "
             f"above the supported {GROUP_ROWS_SUPPORTED:,}",
             "split it into smaller groups, for example by day, or delete or expire old keys",
-            "anti-entropy compares the whole group to repair one row",
+            "anti-entropy reads the whole group to repair one row",
         )
 
 
@@ -420,6 +426,23 @@ class Check(NamedTuple):
     name: str
     ok_text: str
     run: CheckFunction
+
+    @property
+    def label(self) -> str:
+        """The name in text output. `name` is part of the JSON output, so it cannot change."""
+        return _LABELS.get(self.name, self.name)
+
+
+_LABELS = {
+    "keys": "quorum",
+    "speed": "latency",
+    "doors": "auth",
+    "copies": "replication",
+    "comparing": "anti-entropy",
+    "damage": "corruption",
+    "losses": "lost-keys",
+    "aside": "quarantine",
+}
 
 
 CHECKS = (
@@ -443,7 +466,7 @@ CHECKS = (
     Check("losses", "no disk has lost keys", losses),
     Check("tombstones", "tombstones are purged on time", tombstones),
     Check("groups", "no key group exceeds the supported size", large_groups),
-    Check("aside", "no keys are awaiting operator review", quarantined_keys),
+    Check("aside", "no keys are quarantined", quarantined_keys),
     Check("transfers", "no partition transfer is stalled", transfers),
     Check("directories", "no data directory was unexpectedly empty", directories),
     Check("disks", "all nodes have enough disk space", disks),

@@ -61,8 +61,8 @@ def _silent_site(survey: Survey, name: str, site: Survey) -> Finding:
     names = tuple(site.ring.nodes)
     if any(map(survey.is_up_for_peers, names)):
         return Finding(
-            f"site {name} does not respond to this command, although other sites reach it",
-            f"run the command on a machine in {name}",
+            f"site {name} does not respond to requests from here, although other sites reach it",
+            f"check its health from a machine in {name}",
             "its health is unknown",
             DEGRADED,
             nodes=names,
@@ -162,7 +162,7 @@ def absence_cause(survey: Survey, name: str) -> str:
         if probe in (NO_RESPONSE, UNRESOLVED):
             return "it is unreachable from here, but other nodes can reach it"
         if probe == OPEN:
-            return "other nodes can reach it, but this command timed out"
+            return "other nodes can reach it, but a request from here timed out"
     return PROBE_CAUSES.get(probe, "")
 
 
@@ -270,17 +270,20 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
         ):
             fix = (
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
-                "or run the command on a member's machine"
+                "or connect from a member's machine"
             )
         elif state == "down":
             fix = (
                 f"{suggest.command('links', name)} shows which nodes can reach it; check its "
                 "network"
             )
+        what = describe_absence(survey, name)
+        if responds and survey.is_starting:
+            what = f"{name} is starting, and has not connected to all nodes yet"
+        elif responds:
+            what = f"{name} is running, but most nodes consider it {state}"
         yield Finding(
-            f"{name} responds to this command, but most nodes consider it {state}"
-            if responds
-            else describe_absence(survey, name),
+            what,
             fix,
             "missed writes are stored as hints"
             if survey.ring.site_of(name) in failing
@@ -427,7 +430,7 @@ def settings(inputs: CheckInput) -> Iterator[Finding]:
             )
             fix = f"for {join_words(odd)}, set {name} = {value} in {them}"
         agreed = name in SHARED_SETTINGS
-        means = "behavior depends on which node a client contacts"
+        means = "behaviour depends on which node a client contacts"
         if agreed:
             means = (
                 f"{join_words(odd)} and the other nodes reject each other's gossip, and clients "
@@ -458,7 +461,7 @@ def clocks(inputs: CheckInput) -> Iterator[Finding]:
         (apart,) = off.values()
         yield Finding(
             f"the clocks of {join_words(list(ahead))} are {apart} apart",
-            "synchronize both clocks with NTP: see timedatectl on their machines",
+            "synchronise both clocks with NTP: see timedatectl on their machines",
             "two nodes cannot determine which clock is right, so expiry follows the earlier one",
             DEGRADED,
             nodes=tuple(ahead),
@@ -468,7 +471,7 @@ def clocks(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             f"the clock of {name} is {apart} {'ahead of' if ahead[name] > middle else 'behind'} "
             "the others",
-            f"synchronize it with NTP: see timedatectl on the machine of {name}",
+            f"synchronise it with NTP: see timedatectl on the machine of {name}",
             "nodes compensate while most clocks are right, so clients are unaffected, but the "
             "clock needs fixing",
             DEGRADED,

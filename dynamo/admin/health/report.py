@@ -16,7 +16,7 @@ POLL_S = 0.25
 
 @dataclass(frozen=True)
 class HealthFinding:
-    """A problem that lowers the ring's health, and advice on how to fix it.
+    """A problem that lowers the ring's health to `level`, and advice on how to fix it.
 
     `nodes` names the nodes that it is about, and is empty if it concerns the ring as a whole.
     `message` and `fix` are for people, and their wording may change.
@@ -33,7 +33,7 @@ class HealthReport:
     """The health of a ring. The report is true if `ok` is.
 
     `level` is that of the worst finding: "healthy", "changing", "recovering", "degraded" or
-    "critical". `findings` are sorted worst first.
+    "critical". `findings` are sorted worst first, and `summary` is one line for people.
     """
 
     level: str
@@ -87,6 +87,8 @@ def await_health(
 
 def _reason(health: Verdict) -> str:
     """Describe on one line why the ring is not healthy."""
+    if health.starting:
+        return health.sentence.rstrip(".")
     if health.level in (RECOVERING, CHANGING):
         return "; ".join(health.problems)
     return "; ".join([health.sentence.rstrip("."), *health.problems])

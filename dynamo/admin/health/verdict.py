@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo.admin import suggest
 from dynamo.admin.health.checks import findings
 from dynamo.admin.health.findings import (
     CHANGING,
@@ -15,23 +16,39 @@ from dynamo.admin.health.findings import (
     HEALTHY,
     LEVELS,
     RECOVERING,
+    WAIT_COMMAND,
     CheckInput,
     Finding,
 )
 from dynamo.admin.health.node_checks import absence_cause, describe_absence, describe_unavailable
+from dynamo.client.formatting import join_words
+
+# The checks that are expected to have findings while the nodes of a new ring find each other.
+STARTUP_CHECKS = ("keys", "nodes", "links", "requests", "changes", "comparing")
 
 
 class Verdict(NamedTuple):
-    """The ring's health. `findings` are sorted worst first; `problems` adds to `sentence`."""
+    """The ring's health. `findings` are sorted worst first; `problems` adds to `sentence`.
+
+    `starting` means that the findings are those of a new ring. It does not affect the level.
+    """
 
     level: str
     sentence: str
     findings: list[Finding]
     problems: list[str]
+    starting: bool = False
+
+    @property
+    def label(self) -> str:
+        """The word that precedes the sentence in text output."""
+        return "STARTING" if self.starting else self.level.upper()
 
     @property
     def fix(self) -> str:
         """The fix for the worst finding."""
+        if self.starting:
+            return suggest.from_node(WAIT_COMMAND)
         return self.findings[0].fix if self.findings else ""
 
 
@@ -69,7 +86,20 @@ def verdict(inputs: CheckInput) -> Verdict:
     ]
     whys = {name: absence_cause(survey, name) for name in survey.unavailable}
     problems = [f"{name}: {why}" for name, why in whys.items() if why and why not in text]
+    if _is_starting(inputs, by_check):
+        silent = survey.silent
+        awaited = f"{join_words(silent)} to respond" if silent else "its nodes to connect and sync"
+        sentence = f"the ring is starting, and is waiting for {awaited}."
+        problems = [text.rstrip("."), *problems] if silent else []
+        return Verdict(worst.level, sentence, ranked, problems, starting=True)
     problems += [
         each.what for each in ranked if each.what not in text and each.what not in summarized
     ]
     return Verdict(worst.level, text, ranked, problems)
+
+
+def _is_starting(inputs: CheckInput, by_check: dict[str, list[Finding]]) -> bool:
+    """Whether the ring is new, and has no other problems than those of starting."""
+    others = [each for name in by_check if name not in STARTUP_CHECKS for each in by_check[name]]
+    is_expected = not inputs.membership.running and all(each.level == HEALTHY for each in others)
+    return is_expected and inputs.survey.is_starting

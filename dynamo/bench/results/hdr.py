@@ -21,7 +21,7 @@ def require(*modules: str) -> None:
     """Raise ValueError unless these modules of the `bench` extra are installed."""
     if not all(map(find_spec, modules)):
         raise ValueError(
-            'histograms and plots need the bench extra: run pip install ".[bench]" in a clone'
+            "histograms and plots require the bench extra. Run pip install 'dynamo-ring[bench]'"
         )
 
 

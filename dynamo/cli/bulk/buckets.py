@@ -85,8 +85,12 @@ def bucket() -> None:
     "let the last write win, by the nodes' clocks (newest).",
 )
 @click.option("--type", "kind", type=click.Choice(TYPES), help="Accept only this CRDT type.")
-@click.option("--r", type=Level(), help="Replicas that must respond to a read.")
-@click.option("--w", type=Level(), help="Replicas that must acknowledge a write.")
+@click.option(
+    "--r", type=Level(), help="Replicas that must respond to a read: a number, quorum or all."
+)
+@click.option(
+    "--w", type=Level(), help="Replicas that must acknowledge a write: a number, quorum or all."
+)
 @click.option(
     "--ttl", type=DURATION, metavar="TIME", help="Expire values after TIME: 30s, 24h, 30d."
 )

@@ -105,7 +105,7 @@ def import_(
 ) -> int:
     """Import JSON Lines, a JSON array, CSV or TSV from FILE, or from stdin if FILE is -.
 
-    Recognizes gzip, and the output of `dynamo export`, mongoexport, DynamoDB and redis-dump. Other
+    Recognises gzip, and the output of `dynamo export`, mongoexport, DynamoDB and redis-dump. Other
     records need --key, or fields named "key" and "value". A record replaces the key's value. An
     interrupted import can safely be rerun. If any record is skipped, reports why and exits with 1.
 

@@ -31,7 +31,7 @@ from dynamo.admin.changes import (
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import DRY_RUN, YES, confirm, print_staged
-from dynamo.cli.common.shared import HelpFirst, Shell, command, group
+from dynamo.cli.common.shared import Shell, alias, command, group
 from dynamo.cli.nodes.config import init as init_of_config
 from dynamo.client.formatting import escaped, join_words, plural
 from dynamo.core.base import reports
@@ -68,7 +68,11 @@ def _site_name(_context: object, _parameter: object, name: str | None) -> str | 
     """
 )
 def cluster() -> None:
-    """Change nodes, sites and the replication factor: stage, review the plan, then commit it."""
+    """Change the ring's nodes, sites and replication factor.
+
+    First stage one or more changes, then review them with `plan`, and apply them with `commit`.
+    `dynamo tasks` shows their progress.
+    """
 
 
 # --- stage ----------------------------------------------------------------------------------------
@@ -167,7 +171,9 @@ def remove(
 )
 @NODE
 @click.argument("newcomer", metavar="[NEWCOMER]", default="")
-@click.option("--by", metavar="NEWCOMER", default="", help="The replacement node.")
+@click.option(
+    "--by", metavar="NEWCOMER", default="", help="The replacement node, instead of the argument."
+)
 @FORCE
 @DISCARD
 @DRY_RUN
@@ -384,9 +390,10 @@ def plan(shell: Shell) -> None:
     dynamo cluster commit                     show the plan and ask to confirm
     dynamo cluster commit --yes --wait        commit without asking, then wait
     """,
+    common_help={"timeout": "Limit on each request, and on --wait, which has none by default."},
 )
 @click.argument("plan", metavar="[PLAN]", default="")
-@click.option("--wait", is_flag=True, help="Wait for the task to finish.")
+@click.option("--wait", is_flag=True, help="Wait for the task, as `dynamo tasks --wait` does.")
 @DRY_RUN
 @YES
 def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int | None:
@@ -434,7 +441,7 @@ def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> 
         shell.notify(f"Committed as task {task}.")
         return follow_task(shell, task)
     text = (
-        f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will change owners, "
+        f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will be reassigned, "
         f"{plural(committed['moves'], 'replica')} will move."
     )
     shell.print_result(
@@ -456,7 +463,10 @@ def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> 
 @click.argument("node", metavar="[NODE|SITE]", default="")
 @DRY_RUN
 def clear(shell: Shell, node: str, dry_run: bool) -> None:
-    """Discard the staged changes. To stop a committed change, use `dynamo tasks --abort`."""
+    """Discard all staged changes, or only those for NODE or SITE.
+
+    To stop a committed change, use `dynamo tasks --abort`.
+    """
     contact = choose_contact(shell.connection)
     cleared = staged_for(shell.connection, contact, node)
     if not cleared:
@@ -473,21 +483,7 @@ def clear(shell: Shell, node: str, dry_run: bool) -> None:
     shell.print_result({"forgotten": cleared, "staged": left}, f"Cleared: {described}.", "")
 
 
-# --- init -----------------------------------------------------------------------------------------
-
-init = HelpFirst(
-    "init",
-    callback=init_of_config.callback,
-    params=init_of_config.params,
-    context_settings=init_of_config.context_settings,
-    short_help="Create configuration files for a new ring or joining nodes",
-    help=f"{init_of_config.help}\n\nThis is an alias of `dynamo config init`.",
-    examples="""
-    dynamo cluster init ring --nodes 3   ring/n1.toml, ring/n2.toml, ring/n3.toml
-    dynamo cluster init                  one node: ./dynamo.toml
-    """,
-)
-
+init = alias(init_of_config, "init", "config init")
 STAGING = (join, leave, remove, replace, reweight, replicas, scatter_width)
 for verb in (init, *STAGING, plan, commit, clear):
     cluster.add_command(verb)

@@ -37,7 +37,8 @@ Task = reports.Task
     dynamo tasks c3-9f21               show one task and what blocks it
     dynamo tasks --wait                wait for the running task
     dynamo tasks c3-9f21 --abort       roll a task back
-    """
+    """,
+    common_help={"timeout": "Limit on each request, and on --wait, which has none by default."},
 )
 @click.argument("task", metavar="[ID]", default="")
 @click.option("--wait", is_flag=True, help="Wait for the task to finish. Ctrl-C leaves it running.")

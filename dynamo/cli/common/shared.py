@@ -15,7 +15,8 @@ import sys
 import textwrap
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from difflib import get_close_matches
+from copy import copy
+from inspect import cleandoc
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -24,6 +25,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import key_types, show
+from dynamo.cli.common.guesses import unknown_command
 from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.formatting import escaped_output
 from dynamo.client.parsing import parse_duration, parse_level, parse_sites
@@ -264,6 +266,15 @@ class HelpFirst(click.Command):
             formatter.write_paragraph()
         super().format_help(ctx, formatter)
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as error:
+            if "unexpected extra argument" not in error.message or "config" not in ctx.params:
+                raise
+            hint = "select the node by its configuration file, with -c FILE"
+            raise click.UsageError(f"{error.message}: {hint}", ctx) from None
+
     def get_short_help_str(self, limit: int = 45) -> str:
         """Return the whole first sentence. The command list wraps it instead of truncating it."""
         return super().get_short_help_str(sys.maxsize).rstrip(".")
@@ -276,17 +287,18 @@ class CommandGroup(HelpFirst, click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and self.get_command(ctx, args[0]) is None:
-            known = [name for name in self.list_commands(ctx) if self.get_command(ctx, name)]
-            raise click.UsageError(_unknown(ctx, args[0], known), ctx)
+            commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+            known = [name for name, each in commands.items() if each and not each.hidden]
+            raise click.UsageError(unknown_command(ctx.command_path, args[0], known), ctx)
         return super().resolve_command(ctx, args)
 
 
-def _unknown(ctx: click.Context, word: str, known: list[str]) -> str:
-    if word.startswith("-"):
-        return f"options must follow the command: {ctx.command_path} COMMAND {word}"
-    close = get_close_matches(word, known, 2, 0.65) or get_close_matches(word, known, 2, 0.5)
-    guess = f"did you mean {' or '.join(close)}?" if close else f"available: {', '.join(known)}"
-    return f"there is no command '{ctx.command_path} {word}'; {guess}"
+def alias(original: click.Command, name: str, preferred: str) -> click.Command:
+    """Return a hidden copy of a command, whose help refers to `dynamo PREFERRED`."""
+    hidden = copy(original)
+    hidden.name, hidden.hidden = name, True
+    hidden.help = f"An alias of `dynamo {preferred}`.\n\n{cleandoc(original.help or '')}"
+    return hidden
 
 
 _COMMON = (
@@ -298,19 +310,37 @@ _COMMON = (
         "dynamo://127.0.0.1:7001, then a ring discovered on this machine.",
     ),
     click.Option(
-        ["--timeout"], type=DURATION, metavar="TIME", help="How long to wait: 2, 500ms, 2s or 1m."
+        ["--timeout"],
+        type=DURATION,
+        metavar="TIME",
+        help="How long to wait for the response to each request: 2, 500ms, 2s or 1m.",
     ),
 )
+# The `common_help` of a command that contacts no ring, but has always accepted these options.
+NO_RING = {"url": "", "timeout": ""}
 
 Function = Callable[..., Any]
 
 
+def _with_help(option: click.Option, text: str | None) -> click.Option:
+    if text is not None:
+        option = copy(option)
+        option.help, option.hidden = text, not text
+    return option
+
+
 def command(
-    name: str | None = None, *, examples: str = "", ring: bool = True, **attributes: Any
+    name: str | None = None,
+    *,
+    examples: str = "",
+    ring: bool = True,
+    common_help: Mapping[str, str] = {},
+    **attributes: Any,
 ) -> Callable[[Function], click.Command]:
     """Turn `function(shell, **parameters)` into a command with the common options.
 
-    If `ring` is true, the command also accepts --url and --timeout.
+    If `ring` is true, the command also accepts --url and --timeout. `common_help` replaces the help
+    of "url" or "timeout", and "" hides the option.
     """
 
     def decorate(function: Function) -> click.Command:
@@ -342,7 +372,8 @@ def command(
         # As click's decorators leave them, last one first: the command's own options stand above
         # the common ones in its help.
         own = getattr(function, "__click_params__", [])
-        common = _COMMON if ring else _COMMON[:1]
+        options = _COMMON if ring else _COMMON[:1]
+        common = [_with_help(x, common_help.get(x.name)) for x in options]
         vars(run)["__click_params__"] = [*reversed(common), *own]
         attributes.setdefault("context_settings", CONTEXT)
         click_command: click.Command = click.command(

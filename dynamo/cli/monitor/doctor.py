@@ -35,7 +35,8 @@ def doctor(shell: Shell) -> int:
                 by_transience[finding.transient].append({"check": name, **finding.as_json()})
         checks = [check.name for check in CHECKS]
         head = {"findings": by_transience[False], "passing": by_transience[True]}
-        shell.emit(head | {"checks": checks, "silent": inputs.survey.silent})
+        passed = [name for name in checks if not by_check[name]]
+        shell.emit(head | {"checks": checks, "passed": passed, "silent": inputs.survey.silent})
     else:
         _print(shell, inputs, by_check)
     return exits.UNHEALTHY if problems else exits.OK
@@ -49,11 +50,11 @@ def _print(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]])
     grid.add_column(no_wrap=True)
     for check in CHECKS:
         if not by_check[check.name]:
-            grid.add_row(show.text(("ok", "green")), check.name, show.text((check.ok_text, "dim")))
+            grid.add_row(show.text(("ok", "green")), check.label, show.text((check.ok_text, "dim")))
         for finding in by_check[check.name]:
             mark = ("transient", "yellow") if finding.transient else ("PROBLEM", "bold red")
             means = f"; {finding.effect}" if finding.effect else ""
-            grid.add_row(show.text(mark), check.name, show.text(finding.message, means))
+            grid.add_row(show.text(mark), check.label, show.text(finding.message, means))
             if not finding.transient:
                 grid.add_row("", "", show.text(("Fix: ", "bold"), finding.fix))
     shell.print(grid)

@@ -45,7 +45,8 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
     """Check that all nodes are up, connected, synced since startup, and have no pending hints.
 
     Also checks that no partition is moving and that all nodes agree on the ring state. Exits with 0
-    if the ring is healthy, 5 if it is not, and 3 if no node is reachable.
+    if the ring is healthy, 5 if it is not or is still starting, and 3 if no node is reachable. Use
+    it in scripts, for example between the restarts of two nodes.
 
     With --without, it shows the share of keys that could not be read or written if those nodes
     failed now, in addition to any that are down, and exits with 5 only if there are such keys. Each
@@ -122,7 +123,7 @@ def _watch(shell: Shell) -> None:
     while True:
         try:
             health = verdict(collect_basic(shell.connection))
-            level = (health.level.upper(), LEVEL_STYLES[health.level])
+            level = (health.label, LEVEL_STYLES[health.level])
             text = "; ".join([health.sentence, *health.problems])
         except ConnectionError as error:
             level, text = ("UNREACHABLE", "bold red"), str(error)

@@ -55,6 +55,8 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     Each number is the typical round-trip time of recent probes, in ms. It depends on the load of
     both nodes, so compare it with the others: a slow column indicates a slow node, and a slow pair
     a slow link. `dynamo doctor` reports both and suggests fixes.
+
+    With one NODE, shows its links to and from all others. With several, shows those between them.
     """
     survey = collect_survey(shell.connection)
     for name in nodes:

@@ -25,7 +25,7 @@ from dynamo.admin.survey import (
     query_responding,
 )
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import BUCKET, Shell, command
+from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import (
     duration_text,
     entry_json,
@@ -42,8 +42,6 @@ SHOWN_MAX = 8
 
 VERBS = ("status", "pause", "resume", "accept")
 MIB = 1 << 20
-# IN SYNC is the age of the oldest successful comparison; DIFFER counts the keys that differed.
-# PULLED and PUSHED count rows moved by anti-entropy. The last three columns describe the scrub.
 COLUMNS = (
     "NODE",
     "STATE",
@@ -61,7 +59,7 @@ COLUMNS = (
 class PartitionRange(show.ParamType):
     """A partition number or range: 17, or 0..63."""
 
-    name = "arcs"
+    name = "partitions"
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
@@ -82,12 +80,13 @@ class PartitionRange(show.ParamType):
     dynamo repair                sync all replicas and wait until they match
     dynamo repair --dry-run      list the partitions that differ
     dynamo repair --node n2      only the partitions of n2
-    dynamo repair --read         scrub every row first
+    dynamo repair --scrub        scrub every row first
     dynamo repair status
     dynamo repair pause          until: dynamo repair resume
     dynamo repair resume --rate 2
     dynamo repair accept         acknowledge that lost keys are unrecoverable
-    """
+    """,
+    common_help={"timeout": "How long to wait for the scrub, and for the sync. Default: 10m."},
 )
 @click.argument("verb", metavar=f"[{'|'.join(VERBS)}]", type=click.Choice(VERBS), required=False)
 @click.option(
@@ -98,8 +97,10 @@ class PartitionRange(show.ParamType):
     help="Repair only these partitions.",
 )
 @click.option("--node", metavar="NODE", help="Repair only the partitions of NODE.")
-@BUCKET
-@click.option("--read", is_flag=True, help="First read every row from disk to detect corruption.")
+@click.option("-b", "--bucket", metavar="NAME", help="Wait only for this bucket. Default: all.")
+@click.option(
+    "--scrub", "--read", is_flag=True, help="First read every row from disk to detect corruption."
+)
 @click.option(
     "--rate",
     type=click.FloatRange(0.001),
@@ -115,7 +116,7 @@ def repair(
     partition_ids: range | None,
     node: str | None,
     bucket: str | None,
-    read: bool,
+    scrub: bool,
     rate: float | None,
     dry_run: bool,
 ) -> int:
@@ -123,12 +124,20 @@ def repair(
 
     Anti-entropy also runs continuously in the background; this command starts a round immediately.
     Exits with 5 if replicas still differ afterwards, or if a key has no intact replica.
+
+    `repair pause` stops background repair on every node until `repair resume` or a restart. `repair
+    accept` acknowledges that keys lost from every replica are unrecoverable, which clears that
+    finding.
+
+    `repair status` lists corrupt and lost keys, and each node's progress. IN SYNC is the age of its
+    oldest successful sync, and DIFFER counts the keys that differed. PULLED, PUSHED and BYTES count
+    what anti-entropy transferred. ROWS READ, LAST PASS and CORRUPT describe the scrub.
     """
     options = {
         "--range": partition_ids,
         "--node": node,
         "--bucket": bucket,
-        "--read": read,
+        "--scrub": scrub,
         "--rate": rate,
         "--dry-run": dry_run,
     }
@@ -145,7 +154,7 @@ def repair(
         )
     if verb:
         return _accept(shell, survey) if verb == "accept" else _pause_or_resume(shell, survey, verb)
-    return _repair(shell, survey, selected, bucket, read)
+    return _repair(shell, survey, selected, bucket, scrub)
 
 
 def _reject_unused_options(verb: str | None, options: dict[str, Any]) -> None:
@@ -194,7 +203,7 @@ def _partitions_text(survey: Survey, partition_ids: list[int]) -> str:
 
 
 def _repair(
-    shell: Shell, survey: Survey, partition_ids: list[int], bucket: str | None, read: bool
+    shell: Shell, survey: Survey, partition_ids: list[int], bucket: str | None, scrub: bool
 ) -> int:
     with shell.progress_callback() as progress:
         outcome = run_repair(
@@ -202,7 +211,7 @@ def _repair(
             survey,
             partition_ids,
             bucket=bucket,
-            scrub=read,
+            scrub=scrub,
             timeout=shell.timeout or REPAIR_S,
             progress=progress,
         )
@@ -244,7 +253,7 @@ def _print_outcome(
     if unknown := outcome.not_compared:
         subject = plural(len(unknown), "partition has a replica", "partitions have a replica")
         why = f": {subject} that is not responding ({join_words(survey.silent)})."
-        shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
+        shell.print(show.text(("NOT CHECKED", "bold yellow"), why))
 
 
 # --- reporting ------------------------------------------------------------------------------------

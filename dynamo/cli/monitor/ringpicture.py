@@ -154,10 +154,10 @@ def draw(shell: Shell, diagram: RingDiagram) -> None:
 def _head(diagram: RingDiagram) -> list[str | tuple[str, str]]:
     ring = diagram.ring
     return [
-        "Cluster ",
+        "Ring ",
         (diagram.title, "bold"),
         f"   {plural(len(diagram.nodes), 'node')}   {' '.join(diagram.levels)}   "
-        f"ring v{ring.version}   {ring.partitions:,} partitions",
+        f"{ring.partitions:,} partitions",
     ]
 
 

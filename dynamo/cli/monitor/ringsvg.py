@@ -48,7 +48,7 @@ def svg(*diagrams: RingDiagram) -> str:
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img">',
-        f"<title>Ring of the cluster {escape(diagrams[0].ring.cluster)}</title>",
+        f"<title>Ring {escape(diagrams[0].ring.cluster)}</title>",
         _STYLE,
         *(line for diagram in diagrams for line in _hatches(diagram)),
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="12"/>',
@@ -172,7 +172,6 @@ def _middle(diagram: RingDiagram) -> Iterator[str]:
     lines = (
         (f"{ring.partitions:,} partitions", "ink big"),
         ("  ".join(diagram.levels), "soft"),
-        (f"ring v{ring.version}", "soft"),
     )
     for at, (text, style) in enumerate(lines):
         yield _text(MIDDLE, MIDDLE - 14 + 24 * at, text, style, "middle")

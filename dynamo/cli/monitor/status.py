@@ -62,7 +62,12 @@ SITE_CLIENTS = {
 def status(shell: Shell) -> None:
     """Show all nodes, their data, and the health of the ring.
 
-    Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
+    KEYS counts the keys stored on a node, including deleted and expired ones until they are purged.
+    PRIMARY is the share of keys for which the node is the first replica, and REPLICA the share that
+    it stores. HINTS HELD counts the writes that it holds for each unavailable node.
+
+    Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`. For warnings and a
+    fix for each problem, use `dynamo doctor`.
     """
     inputs = collect_basic(shell.connection)
     survey, membership, health = inputs.survey, inputs.membership, verdict(inputs)
@@ -118,10 +123,9 @@ def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
         layout = plural(len(ring.sites), "site")
     shell.print(
         show.text(
-            ("Cluster ", ""),
+            "Ring ",
             (ring.cluster, "bold"),
-            f"   {plural(len(ring.nodes), 'node')}, {up} up   {layout}   "
-            f"ring v{ring.version}{agree}",
+            f"   {plural(len(ring.nodes), 'node')}, {up} up   {layout}   ring state: {agree}",
         )
     )
     shell.print()
@@ -171,13 +175,16 @@ def _print_duplicates(shell: Shell, survey: Survey) -> None:
 
 
 def _print_tombstones(shell: Shell, survey: Survey) -> None:
-    """Report tombstones whose purge is blocked, and why."""
+    """Report the tombstones, which KEYS includes, and what blocks their purge."""
     keys, since_ms, kept = survey.tombstones()
+    if keys:
+        shell.print("KEYS includes deleted keys whose tombstones have not been purged yet.")
     if keys and kept:
         age = duration_text(time.time() - since_ms / 1000)
         what = plural(keys, "tombstone is", "tombstones are")
         why = "; ".join(kept.values())
         shell.print(show.text(f"{what} waiting to be purged, the oldest for {age}: {why}."))
+    if keys:
         shell.print()
 
 
@@ -186,12 +193,12 @@ def _agreement(survey: Survey, membership: Membership) -> str:
     sides = membership.sides()
     if sides:
         if len(sides) == 1:
-            return " (all agree)"
+            return "all agree"
         if membership.moving:  # views normally differ while partitions move
-            return f" ({len(sides)} views)"
-        return f" (not all agree: {sides_text(sides)})"
+            return f"changing, {len(sides)} views"
+        return f"not all agree ({sides_text(sides)})"
     versions = {reply["ring"]["version"] for reply in survey.replies.values()}
-    return "" if len(versions) < 2 else f" (not all agree: {sorted(versions)})"
+    return "all agree" if len(versions) == 1 else "not all agree" if versions else "unknown"
 
 
 def _node_table(survey: Survey, membership: Membership) -> Any:
@@ -269,9 +276,7 @@ def _hints_held(reply: reports.Status) -> str:
 
 def print_verdict(shell: Shell, health: Verdict, then: str = "") -> None:
     """Print the health summary, its problems, and the suggested next command."""
-    shell.print(
-        show.text((health.level.upper(), LEVEL_STYLES[health.level]), f": {health.sentence}")
-    )
+    shell.print(show.text((health.label, LEVEL_STYLES[health.level]), f": {health.sentence}"))
     if health.problems:
         shell.print(show.notes((("", ""), problem) for problem in health.problems))
     if then:

@@ -1,5 +1,5 @@
 """Commands for node processes, configuration and data.
 
-These are `dynamo node`, `config`, `keys`, `backup`, `restore`, `salvage`, `aside` and `metrics`.
-Start with `node`.
+These are `dynamo node`, `config`, `keys`, `backup`, `restore`, `salvage`, `quarantine` and
+`metrics`. Start with `node`.
 """

@@ -30,7 +30,8 @@ OWN_RING = (
     examples="""
     dynamo backup /backup/monday
     dynamo backup /backup/monday --node n2
-    """
+    """,
+    common_help={"timeout": "How long to wait for each node's backup. Default: 10m."},
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--node", metavar="NODE", help="Back up only this node.")
@@ -40,7 +41,7 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
     Nodes are backed up one at a time while the ring stays online. Each backup is a consistent
     snapshot of one node, including siblings, tombstones, hints and ring state. Together they
     contain every write acknowledged before the command started. Exits with 5 if a node could not be
-    backed up.
+    backed up, or if DIR/NODE already exists.
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
@@ -77,7 +78,10 @@ def _print_backups(
             ": data stored only on these nodes is missing from the backup. Fix the errors above, "
             "then rerun the command with --node."
         )
-        shell.print(show.text(("INCOMPLETE", "bold yellow"), rest))
+        label = "INCOMPLETE"
+        if all("already exists" in why for why in missing.values()):
+            label, rest = "SKIPPED", ": the existing backups of these nodes were left unchanged."
+        shell.print(show.text((label, "bold yellow"), rest))
         return
     count = plural(len(notes), "node")
     shell.print(f"{count} backed up. Each backup is on its node's machine.")
@@ -96,6 +100,10 @@ def _print_backups(
 def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     """Restore the data directory of a stopped node from its backup.
 
+    BACKUP is the node's subdirectory of a directory from `dynamo backup`. This command recovers a
+    lost disk or ring. It does not undo writes, because the other replicas keep the newer values:
+    use `dynamo rollback` for that.
+
     Start the node afterwards. In a running ring, anti-entropy brings it up to date and replicates
     any data that only the backup had. To recover a lost ring, restore every node. An existing data
     directory is kept next to the new one.
@@ -106,7 +114,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     from dynamo.server import backup as backups
 
     try:
-        settings = backups.load_settings(config)
+        settings = backups.load_settings(config, backup)
         note = backups.read_manifest(backup)
         secret = backups.secret_path(config)
         backups.check(backup, note, settings)

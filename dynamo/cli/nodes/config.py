@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import Shell, command, error_json, group
+from dynamo.cli.common.shared import NO_RING, Shell, command, error_json, group
 from dynamo.cli.nodes.node import CONFIG
 from dynamo.client.formatting import join_words, plural
 
@@ -46,7 +46,8 @@ class Setting(NamedTuple):
     examples="""
     dynamo config show
     dynamo config show -c ring/n1.toml --json
-    """
+    """,
+    common_help=NO_RING,
 )
 @CONFIG
 def show_(shell: Shell, config: Path) -> None:
@@ -136,7 +137,8 @@ def _shown(item: Setting) -> str:
     examples="""
     dynamo config check
     dynamo config check ring/*.toml    also check that the files agree
-    """
+    """,
+    common_help=NO_RING,
 )
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE]...")
 @click.option(
@@ -153,6 +155,8 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     must agree on the members, cluster name, secret, n, r, w, partitions and first site. If a node
     has a data directory, its file must also match the values stored there. The setting n stays
     that of the ring's creation, even after `dynamo cluster replicas`.
+
+    FILE defaults to dynamo.toml. Exits with 2 if a file is invalid or the files disagree.
     """
     from dynamo.server.config import ConfigError, load
 
@@ -268,7 +272,8 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines, secured
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
-    """
+    """,
+    common_help=NO_RING,
 )
 @click.argument("directory", type=click.Path(path_type=Path), required=False, metavar="[DIR]")
 @click.option(
@@ -291,7 +296,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
 @click.option(
     "--secure", is_flag=True, help="Generate access keys for authentication and encryption."
 )
-@click.option("--name", default="dynamo", show_default=True, help="Cluster name.")
+@click.option("--name", default="dynamo", show_default=True, help="Name of the ring.")
 @click.option(
     "--durability",
     type=click.Choice(["fsync", "interval", "memory"]),
@@ -341,9 +346,10 @@ def init(
 ) -> None:
     """Create configuration files for a new ring or for joining nodes.
 
-    A single node gets dynamo.toml, which `dynamo node start` reads by default. Use --join to add
-    nodes to an existing ring. Data directories are placed next to the files. The command starts no
-    nodes and overwrites nothing without --force.
+    The files are written to DIR, by default the working directory. A single node gets dynamo.toml,
+    which `dynamo node start` reads by default. Use --join to add nodes to an existing ring. Data
+    directories are placed next to the files. The command starts no nodes and overwrites nothing
+    without --force.
     """
     from dynamo.cli.nodes.config_init import write, write_joiners
     from dynamo.core.base.config import check_site_name

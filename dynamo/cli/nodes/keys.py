@@ -7,11 +7,12 @@ from typing import Any
 
 import click
 
+from dynamo.admin import suggest
 from dynamo.admin.access_keys import list_access_keys, register_key, require_key, revoke_key
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
-from dynamo.cli.common.shared import Shell, command, group
+from dynamo.cli.common.shared import NO_RING, Shell, command, group
 from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
 
@@ -31,24 +32,25 @@ OUT = click.option(
     dynamo keys list
     dynamo keys rotate shop            add a new key; the old one works until revoked
     dynamo keys revoke shop --old
-    dynamo keys admit ring/n4.key      authorize a joining node
+    dynamo keys admit ring/n4.key      authorise a joining node
     """
 )
 def keys() -> None:
     """Create, rotate and revoke access keys for clients and nodes.
 
     Requires a ring with authentication (`dynamo config init --secure`). A private key is a file
-    readable only by its owner. The ring stores the public key and its permissions.
+    readable only by its owner. The ring stores the public key and its permissions. To list the keys
+    of a bucket instead, use `dynamo scan`.
     """
 
 
-@command(examples="dynamo keys init secrets")
+@command(examples="dynamo keys init secrets", common_help=NO_RING)
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False), metavar="DIR")
 def init(shell: Shell, directory: Path) -> None:
     """Generate the secrets for nodes that have no configuration file.
 
-    Writes cluster.secret and nodes.key, which every node needs, and admin.key for operators. Keeps
-    existing files, so it is safe to run again.
+    Writes to DIR the files cluster.secret and nodes.key, which every node needs, and admin.key for
+    operators. Keeps existing files, so it is safe to run again.
     """
     from dynamo.cli.nodes.initial_keys import shared_secrets
 
@@ -126,7 +128,7 @@ def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str
 @command(examples="dynamo keys admit ring/n4.key")
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 def admit(shell: Shell, file: Path) -> None:
-    """Authorize the node whose key is in FILE.
+    """Authorise the node whose key is in FILE.
 
     `dynamo config init --join` generates the key file. The node can then connect to the ring; use
     `dynamo cluster join` to assign partitions to it.
@@ -139,7 +141,7 @@ def admit(shell: Shell, file: Path) -> None:
     if shell.json:
         shell.emit(access_key)
     else:
-        shell.print(f"{escaped(name)} is now authorized to connect to the ring.")
+        shell.print(f"{escaped(name)} is now authorised to connect to the ring.")
 
 
 # --- list -----------------------------------------------------------------------------------------
@@ -147,13 +149,17 @@ def admit(shell: Shell, file: Path) -> None:
 
 @command(examples="dynamo keys list")
 def list_(shell: Shell) -> None:
-    """List access keys and their permissions, including revoked keys."""
+    """List access keys and their permissions, including revoked keys.
+
+    To list the keys of a bucket instead, use `dynamo scan`.
+    """
     access_keys = list_access_keys(shell.connection)
     if shell.json:
         shell.emit({"keys": access_keys})
         return
     if not access_keys:
         shell.print("No access keys: any client that can reach a node has full access.")
+        shell.notify(f"To list the keys of a bucket: {suggest.command('scan')}")
         return
     rows = [(escaped(x["name"]), _key_state(x), _grants_text(x["allow"])) for x in access_keys]
     shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
@@ -222,12 +228,13 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
 @command(
     examples="""
     dynamo keys renew ring/cluster.secret ring/admin.key shop.key    with all nodes stopped
-    """
+    """,
+    common_help=NO_RING,
 )
 @click.argument("secret", type=click.Path(path_type=Path), metavar="SECRET")
 @click.argument("clients", nargs=-1, type=click.Path(path_type=Path), metavar="[KEY]...")
 def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
-    """Replace the cluster secret, for example after a machine is compromised.
+    """Replace the cluster secret in the file SECRET, for example after a compromise.
 
     Stop all nodes first, and copy the new file to each before restarting them. The client key files
     given as KEY are updated; all other client key files stop working.

@@ -20,6 +20,9 @@ from dynamo.core.base import reports
 def metrics(shell: Shell, node: str | None) -> None:
     """Print a node's metrics in Prometheus format. See `dynamo docs metrics` for their meanings.
 
+    NODE defaults to the first node of the URL that responds. Requires dynamo-ring[metrics], except
+    with --json.
+
     This command uses the client port. To let Prometheus scrape a node over HTTP, set metrics =
     "127.0.0.1:9101" in the [node] section of its configuration file.
     """

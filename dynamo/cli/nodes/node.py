@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from dynamo.cli.common.shared import Shell, command, group
+from dynamo.cli.common.shared import NO_RING, Shell, command, group
 
 CONFIG = click.option(
     "-c",
@@ -38,7 +38,8 @@ def node() -> None:
     dynamo node start -c ring/n1.toml
     dynamo node start -c n4.toml --join 127.0.0.1:7101
     DYNAMO_NODE_DURABILITY=interval dynamo node start -c ring/n1.toml
-    """
+    """,
+    common_help=NO_RING,
 )
 @CONFIG
 @click.option(
@@ -92,7 +93,11 @@ def start(
     examples="""
     dynamo node stop                   the node of ./dynamo.toml
     dynamo node stop -c ring/n1.toml
-    """
+    """,
+    common_help={
+        "url": "Ring to ask whether stopping is safe. Default: that of the configuration file.",
+        "timeout": "How long to wait for the process to exit. Default: 30s.",
+    },
 )
 @CONFIG
 @click.option(
@@ -101,8 +106,8 @@ def start(
 def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop a node gracefully and wait for it to exit.
 
-    Refuses with exit code 8 if some keys would have fewer than W live replicas. Succeeds if the
-    node is not running. Exits with 7 if the node does not stop in time.
+    Run it on the node's machine. Refuses with exit code 8 if some keys would have fewer than W live
+    replicas. Succeeds if the node is not running. Exits with 7 if the node does not stop in time.
     """
     from dynamo.cli.nodes.stopping import stop as run
 
@@ -113,7 +118,8 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     examples="""
     dynamo node drain n3               before a planned stop
     dynamo node drain n3 --off         accept requests again
-    """
+    """,
+    common_help={"timeout": "How long to wait for the delivery of hints. Default: 1m."},
 )
 @click.argument("name", metavar="NODE")
 @click.option("--off", is_flag=True, help="End the drain and accept client requests again.")
@@ -139,8 +145,9 @@ def drain(shell: Shell, name: str, off: bool, dry_run: bool) -> int:
 def compact(shell: Shell, names: tuple[str, ...]) -> int:
     """Reclaim the disk space of deleted and overwritten values now.
 
-    Nodes also do this automatically when their data shrinks. They keep serving requests while they
-    compact. Interrupting this command does not stop a compaction that has started.
+    Compacts each NODE in turn, or by default every node. Nodes also do this automatically when
+    their data shrinks. They keep serving requests while they compact. Interrupting this command
+    does not stop a compaction that has started.
     """
     from dynamo.cli.nodes.compact import compact as run
 

@@ -75,14 +75,15 @@ def rollback(
     yes: bool,
     max_record_mb: int | None,
 ) -> int:
-    """Restore a bucket, group, prefix or key to its state in a backup or export.
+    """Undo writes: reset a bucket, group, prefix or key to its state in a backup or export.
 
     SOURCE is a directory from `dynamo backup`, a file from `dynamo export`, or - for stdin. Shows
     how many keys will change, then asks for confirmation. Later writes to those keys are lost. The
     ring stays online, and the command is safe to interrupt and repeat.
 
-    One run restores one bucket, and names the other buckets in SOURCE. Stop other writers of the
-    selected keys first. If keys still differ afterwards, lists them and exits with 6.
+    One run restores one bucket, --bucket or else the URL's, and names the other buckets in SOURCE.
+    Stop other writers of the selected keys first. If keys still differ afterwards, lists them and
+    exits with 6. To replace a node's data directory instead, use `dynamo restore`.
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")

@@ -19,11 +19,12 @@ from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import split_key
 
 LISTED_MAX = 5  # ranges and keys that are listed, of each kind
+# The name of each storage space in text and in JSON.
 _KINDS = {
-    spaces.OBJECTS: "keys",
-    spaces.HINTS: "writes for other nodes",
-    spaces.CORRUPT: "damaged keys",
-    spaces.ASIDE: "keys set aside",
+    spaces.OBJECTS: ("keys", "keys"),
+    spaces.HINTS: ("hints", "writes for other nodes"),
+    spaces.CORRUPT: ("corrupt keys", "damaged keys"),
+    spaces.ASIDE: ("quarantined keys", "keys set aside"),
 }
 
 
@@ -53,12 +54,18 @@ _KINDS = {
     help="Use the previous version of an unreadable row. This may bring back deleted values.",
 )
 @click.option(
+    "--quarantined",
     "--aside",
     is_flag=True,
-    help="Include keys set aside for review. This may bring back deleted values.",
+    help="Include quarantined keys. This may bring back deleted values.",
 )
 def salvage(
-    shell: Shell, directory: Path, into: Path | None, engine: str | None, older: bool, aside: bool
+    shell: Shell,
+    directory: Path,
+    into: Path | None,
+    engine: str | None,
+    older: bool,
+    quarantined: bool,
 ) -> int:
     """Recover all readable keys from a data directory that is not in use.
 
@@ -74,7 +81,7 @@ def salvage(
     with shell.progress_callback() as progress:
         if into is None:
             totals, missing = salvage_keys(
-                directory, sys.stdout.buffer.write, older, aside, progress
+                directory, sys.stdout.buffer.write, older, quarantined, progress
             )
             sys.stdout.buffer.flush()
         else:
@@ -97,7 +104,7 @@ def _as_json(totals: SalvageTotals, missing: UnreadableData, into: Path | None) 
         "missing": [
             {
                 "node": name,
-                "what": _KINDS[gap.space],
+                "what": _KINDS[gap.space][1],
                 "after": _key_json(gap.after),
                 "before": _key_json(gap.before),
             }
@@ -123,7 +130,7 @@ def _print_summary(
         shell.notify(f"{plural(missing.rows, 'row')} could not be read.")
     for name, gap in missing.ranges[:LISTED_MAX]:
         ends = " ... ".join(_key_text(key) for key in (gap.after, gap.before))
-        shell.notify(f"  {_KINDS[gap.space]} on {name}, in ring order: {ends}")
+        shell.notify(f"  {_KINDS[gap.space][0]} on {name}, in ring order: {ends}")
     if len(missing.ranges) > LISTED_MAX:
         shell.notify(f"  and {len(missing.ranges) - LISTED_MAX:,} more ranges")
     if totals.corrupt_keys:
@@ -141,7 +148,7 @@ def _print_summary(
             f"An earlier version is available for {plural(missing.older, 'row')}: see --older."
         )
     if totals.quarantined:
-        shell.notify(f"{plural(totals.quarantined, 'row')} had been set aside: see --aside.")
+        shell.notify(f"Skipped {plural(totals.quarantined, 'quarantined row')}: see --quarantined.")
     if into is not None:
         shell.notify(
             "\n"

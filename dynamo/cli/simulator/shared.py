@@ -49,7 +49,7 @@ class BugName(show.ParamType):
             close = get_close_matches(value, BUGS, 3, 0.3)
             hint = f"did you mean {' or '.join(close)}? " if close else ""
             self.fail(
-                f"{value!r} is not in the zoo; {hint}`dynamo sim zoo` lists the known bugs",
+                f"{value!r} is not a known bug; {hint}`dynamo sim zoo` lists the known bugs",
                 param,
                 ctx,
             )
@@ -69,10 +69,13 @@ PROFILE = click.option(
     default="default",
     metavar="NAME",
     show_default=True,
-    help="Scenario profile: default, short, ...",
+    help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
+    "conditions, groups, expiry, wan, available, hot, replicas, scatter or sites.",
 )
 PLANT = click.option(
+    "--bug",
     "--plant",
+    "plant",
     type=BugName(),
     default="",
     metavar="NAME",

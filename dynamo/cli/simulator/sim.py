@@ -49,7 +49,7 @@ SEED_LIMIT = 1 << 31
 def sim() -> None:
     """Test the protocol in a deterministic simulator.
 
-    Each seed generates a cluster, its settings, clients and faults. The simulator runs them in one
+    Each seed generates a ring, its settings, clients and faults. The simulator runs them in one
     thread under virtual time and checks the invariants. A seed gives the same run on every machine.
     No network, files or running ring are needed.
     """
@@ -84,7 +84,7 @@ class SeedRange(show.ParamType):
     dynamo sim run                         200 seeds, starting at a random one
     dynamo sim run --seeds 0..4999 --jobs 4
     dynamo sim run --minutes 30            run seeds for 30 minutes
-    dynamo sim run --plant hint-erased-on-send      inject a known bug
+    dynamo sim run --bug hint-erased-on-send      inject a known bug
     """,
 )
 @click.option(
@@ -242,11 +242,11 @@ def _progress_text(totals: CampaignTotals, total: int | None, elapsed_s: float) 
 
 def _failure(outcome: Outcome) -> str:
     flags = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
-    flags += f" --plant {outcome.bug}" if outcome.bug else ""
+    flags += f" --bug {outcome.bug}" if outcome.bug else ""
     return (
         f"FAILED seed {outcome.seed} at {revision()}: {outcome.reason}\n{outcome.story}\n"
         f"full timeline: dynamo sim replay {outcome.seed}{flags}\n"
-        f"minimize it:   dynamo sim shrink {outcome.seed}{flags}\n"
+        f"minimise it:   dynamo sim shrink {outcome.seed}{flags}\n"
     )
 
 
@@ -302,10 +302,10 @@ def zoo(
 ) -> int:
     """Check that the simulator detects known bugs.
 
-    Injects each bug into the production code and counts the seeds until it is caught. Bugs that
-    need a specific profile, such as "membership", use it regardless of --profile. The exit code is
-    0 if every bug is caught and, when all bugs are run, every invariant is the first to report at
-    least one.
+    Injects each bug, or only each NAME, into the production code and counts the seeds until it is
+    caught. Bugs that need a specific profile, such as "membership", use it regardless of --profile.
+    The exit code is 0 if every bug is caught and, when all bugs are run, every invariant is the
+    first to report at least one.
     """
     from dynamo.sim.campaigns.bug_search import BugSearch
     from dynamo.sim.campaigns.worker_pool import SeedPool

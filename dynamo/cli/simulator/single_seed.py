@@ -168,7 +168,7 @@ def _replay_json(report: Report, job: Job, key: bytes, story: list[str]) -> dict
 def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list[str]) -> None:
     shell.print(report.draw.story())
     if job.bug:
-        shell.print(f"  planted: {job.bug}")
+        shell.print(f"  injected bug: {job.bug}")
     ops = ", ".join(f"{count:,} {status}" for status, count in report.ops.items())
     shell.print(
         f"  {report.simulated_ms / 1000:,.1f} s, {report.events:,} events, {ops}; "
@@ -194,12 +194,14 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
     ring=False,
     examples="""
     dynamo sim shrink 4711                 writes tests/seeds/I1-4711.json
-    dynamo sim shrink 4711 --out small.json --sentence "A put was lost when its owner died twice."
+    dynamo sim shrink 4711 --out small.json --description "A put was lost after two crashes."
     """,
 )
 @SEED_OR_FILE
 @click.option(
+    "--invariant",
     "--number",
+    "number",
     metavar="I1",
     help="The invariant that must still be violated. Default: the first one reported.",
 )
@@ -211,7 +213,11 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
     "directory.",
 )
 @click.option(
-    "--sentence", metavar="TEXT", help="A one-sentence description of the bug, saved in the file."
+    "--description",
+    "--sentence",
+    "sentence",
+    metavar="TEXT",
+    help="A one-sentence description of the bug, saved in the file.",
 )
 @click.option(
     "--within",
@@ -235,7 +241,7 @@ def shrink(
     plant: str,
     limit: float,
 ) -> int:
-    """Minimize a failing seed and save a regression file.
+    """Minimise a failing seed and save a regression file.
 
     Tries fewer clients, keys, operations, faults and nodes, a shorter run, a reliable network and
     default settings, and keeps each change that still violates the same invariant. The test suite
@@ -391,7 +397,7 @@ def _shrunk_text(summary: dict[str, Any]) -> str:
     default=60,
     metavar="N",
     show_default=True,
-    help="Seeds 0 to N-1.",
+    help="Run the seeds 0 to N-1.",
 )
 @click.option(
     "--at-least",

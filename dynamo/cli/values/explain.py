@@ -48,6 +48,9 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
 
     Queries every node directly and does not trigger read repair. Exits with 4 if no responding node
     has a value.
+
+    VERSION is a replica's vector clock, and DOT the entry that identifies one write. n2:5 is a
+    coordinating node and its counter. An id after "?" replaces the name of an unidentified node.
     """
     full = full_key(shell, key, bucket)
     survey = collect_survey(shell.connection)

@@ -38,7 +38,11 @@ if TYPE_CHECKING:
     from dynamo.client.calls.trace import Trace
 
 R = click.option(
-    "--r", type=Level(), metavar="N", help="Replicas that must respond: a number, quorum or all."
+    "--r",
+    type=Level(),
+    metavar="N",
+    help="Replicas that must respond: a number, quorum or all. "
+    "Default: the URL's, else the bucket's, else the ring's.",
 )
 SLOPPY = click.option(
     "--sloppy/--no-sloppy",

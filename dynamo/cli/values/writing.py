@@ -70,7 +70,8 @@ W = click.option(
     "--w",
     type=Level(),
     metavar="N",
-    help="Replicas that must acknowledge: a number, quorum or all.",
+    help="Replicas that must acknowledge: a number, quorum or all. "
+    "Default: the URL's, else the bucket's, else the ring's.",
 )
 DURABLE = click.option(
     "--durable",
@@ -119,8 +120,8 @@ def put(
 ) -> int:
     """Store VALUE under KEY. Use - to read the value from stdin.
 
-    Without --context, replaces the current value. If the key has siblings, lists them, writes
-    nothing and exits with 6.
+    Each invocation is a new client with no causal context. Without --context, it replaces the
+    current value. If the key has siblings, it lists them, writes nothing and exits with 6.
     """
     if blind and token is not None:
         raise click.UsageError("--blind cannot be used with --context")
@@ -172,7 +173,7 @@ def delete(shell: Shell, key: Key, bucket: str | None, token: str | None, **leve
 @SITES
 @click.option("--ttl", type=DURATION, metavar="TIME", help="Expire after TIME: 30s, 10m, 24h.")
 def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **options: Any) -> int:
-    """Store VALUE only if KEY has no value.
+    """Store VALUE only if KEY has no value. Use - to read the value from stdin.
 
     The exit code is 8 if it already has one. This is not a lock: during node failures or network
     partitions, more than one add can succeed.

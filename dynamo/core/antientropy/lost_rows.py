@@ -59,7 +59,7 @@ NAMES = {
     EXPIRY: "expiry index entries",
     TREES: "trees",
     CORRUPT: "quarantined records",
-    ASIDE: "rows kept for review",
+    ASIDE: "quarantined keys",
     PURGED: "records of purged keys",
 }
 # If a loss spans more partitions, all of the store's actors are replaced at once instead of being

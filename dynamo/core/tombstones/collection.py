@@ -88,7 +88,7 @@ WHY = {
     MARKED: "{} has responded to a later sweep",
 }
 
-SILENT = "does not answer"
+SILENT = "is not responding"
 
 Proof = tuple[Ownership, int, int]  # a clean partition's ownership record, sweep number and mark
 

@@ -179,7 +179,7 @@ class QuarantinedKeys:
         if self._duplicates.has_yielded:
             raise Refusal(
                 f"this process is a duplicate of {me} and can only export its writes",
-                "dynamo aside > taken.jsonl, dynamo import taken.jsonl",
+                "dynamo quarantine > taken.jsonl, dynamo import taken.jsonl",
             )
         if what not in ("forget", "offer"):
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")

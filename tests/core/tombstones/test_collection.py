@@ -120,7 +120,7 @@ def test_unreachable_replica_blocks_collection_and_is_reported():
     hand.run(700)
     delete(hand)
     assert not is_collected(hand, 20 * QUIET_MS)
-    assert kept_by(hand)[away] == f"{away} does not answer"
+    assert kept_by(hand)[away] == f"{away} is not responding"
     hand.settle()
     assert hand.read(first) == []
     assert is_collected(hand)
@@ -140,7 +140,7 @@ def test_unreachable_non_replica_also_blocks_collection():
     hand.run(400)
     delete(hand)
     hand.run(20 * QUIET_MS)
-    assert kept_by(hand)[holder] == f"{holder} does not answer"
+    assert kept_by(hand)[holder] == f"{holder} is not responding"
     hand.settle()
     assert hand.read(first) == []
     assert is_collected(hand)

@@ -107,12 +107,12 @@ def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
     hand: Named, capsys: Out
 ) -> None:
     for name in ("n4", "n5"):
-        what = f"{name} has set aside 2 keys that may have been deleted"
+        what = f"{name} has quarantined 2 keys that may have been deleted"
         assert what in run_cli(capsys, "status")
         assert what in run_cli(capsys, "health", code=exits.UNHEALTHY)
         output = run_cli(capsys, "doctor", code=exits.UNHEALTHY)
         assert what in output
-        assert f"dynamo aside --node {name} --offer" in output
+        assert f"dynamo quarantine --node {name} --restore" in output
 
 
 def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
@@ -125,25 +125,26 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
     assert "2 keys." in err
 
 
+@pytest.mark.parametrize("command", [("quarantine", "--restore"), ("aside", "--offer")])
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
-    hand: Named, capsys: Out
+    hand: Named, capsys: Out, command: tuple[str, str]
 ) -> None:
-    assert "n4: 2 keys queued for handoff to the ring." in run_cli(capsys, "aside", "--offer")
+    assert "n4: 2 keys queued for handoff to the ring." in run_cli(capsys, *command)
     hand.run(6_000)
     assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
-    assert "set aside" not in run_cli(capsys, "status")
+    assert "quarantined" not in run_cli(capsys, "status")
     run_cli(capsys, "aside", code=exits.ABSENT)
 
 
 def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
-    assert "n5: 2 keys purged." in run_cli(capsys, "aside", "--forget", "--node", "n5")
-    assert "n4 has set aside 2 keys" in run_cli(capsys, "status")
+    assert "n5: 2 keys purged." in run_cli(capsys, "quarantine", "--purge", "--node", "n5")
+    assert "n4 has quarantined 2 keys" in run_cli(capsys, "status")
     assert "n4: 2 keys purged" in run_cli(capsys, "aside", "--forget")
     for name in ("n4", "n5"):
         hand.kill(name)
         hand.start(name)
     hand.run(6_000)
-    assert "set aside" not in run_cli(capsys, "status")
+    assert "quarantined" not in run_cli(capsys, "status")
     assert [hand.read("n1", key) for key in ("a", "b")] == [[], []]
     run_cli(capsys, "aside", "--offer", code=exits.ABSENT)
     run_cli(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
