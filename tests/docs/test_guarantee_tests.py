@@ -42,3 +42,12 @@ def test_each_promise_is_quoted_from_its_section() -> None:
 def test_each_named_test_exists() -> None:
     assert not exists("`tests/docs/test_guarantee_tests.py::test_each_named_test`")
     assert [cited for _, _, tests in ROWS for cited in tests if not exists(cited)] == []
+
+
+def test_the_operating_guides_are_quoted_and_their_tests_exist() -> None:
+    table = sections("internals/operations.md")["Tests of statements about failures"]
+    rows = re.findall(r"^\| `(.*)` \| (.*) \| (.*) \|$", table, re.MULTILINE)
+    assert rows
+    for page, statement, tests in rows:
+        assert statement in unwrapped((DOCS / "operating" / page).read_text("utf-8")), statement
+        assert [cited for cited in tests.split(", ") if not exists(cited)] == []

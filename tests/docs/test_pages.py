@@ -72,7 +72,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> N
     shown = script(page.read_text("utf-8"))
     printed = type_in(shown, tmp_path, None if page.parent.name == "internals" else site)
     if page.name == "change-the-ring.md":
-        assert printed.count("DONE: ") == 5, "a join, a leave, a replacement, two changes of N"
+        assert printed.count("DONE: ") == 6, "join, leave, replace, N twice, scatter width"
 
 
 def task_text(task: str) -> tuple[str, str]:
