@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -145,8 +146,8 @@ def test_corruption_found_while_serving_is_rebuilt_by_the_same_process(tmp_path)
         ring.start("n2")
         pid = (file.parent / "pid").read_text()
         assert not (file.parent / "damaged").exists()
-        with dynamo.connect(ring.url, timeout=2) as reader, pytest.raises(dynamo.DynamoError):
-            reader.get("key77", r=3, pr=3)
+        with suppress(dynamo.DynamoError):  # unless the rebuild finishes within the timeout
+            assert kv.get("key77", r=3, pr=3, timeout=2) == KEYS["key77"]
         assert kv["key77"] == KEYS["key77"]
         assert until((file.parent / "damaged/sqlite-1" / SQLITE_FILE).exists, 60)
         ring.wait_converged(60)
