@@ -223,18 +223,21 @@ def stage_and_clear(run: Any) -> None:
     ):
         run(f"cluster {change} --dry-run")
         run(f"cluster {change}")
-        run("status")
         run("cluster plan", exits.OK, exits.REFUSED)
         run("cluster clear --dry-run")
         run("cluster clear")
 
 
 def change_while_a_node_is_down(run: Any) -> None:
-    """Add n4 as a second site. n4 must be running outside the ring."""
+    """Add n4 as a second site. Its transfer rate must be so low that the change cannot finish."""
+    for number in range(8):
+        run(f"put large{number} {'x' * 200_000}")
     run("cluster join n4 --site us")
     run("cluster replicas us=1")
+    run("status")
     run("cluster commit --dry-run")
     task = run("cluster commit --yes")["task"]
+    assert wait_until(lambda: any(x["transfers"] for x in run("transfers")["nodes"]), 60, 0.1)
     monitor(run)
     run(f"tasks {task}")
     run(f"tasks {task} --abort --dry-run")
@@ -265,6 +268,7 @@ def test_real_output_matches_the_reference(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
+    monkeypatch.setenv("DYNAMO_TUNING_SUSPICION_MS", "1500")
     client, peer = port_ranges(5)
     with ExitStack() as processes:
         session = Session(capsys, processes)
@@ -283,13 +287,13 @@ def test_real_output_matches_the_reference(
         run("keys admit ring/n4.key")
         with monkeypatch.context() as patch:
             patch.setenv("DYNAMO_NODE_METRICS", f"127.0.0.1:{client + 4}")
+            patch.setenv("DYNAMO_TUNING_TRANSFER_BYTES_PER_S", "1024")
             session.start("node start -c ring/n4.toml")
         run("node stop -c ring/n3.toml")
         assert wait_until(lambda: run("status")["nodes"][2]["state"] == "down", 60, 0.1)
         for line in ("put a 2", "delete b", "scan --r 1", "export partial.jsonl --r 1"):
             run(line)
         run("explain b", exits.ABSENT)
-        monitor(run)
         stage_and_clear(run)
         change_while_a_node_is_down(run)
     use_without_a_ring(run)
