@@ -140,12 +140,12 @@ def search(query: str) -> list[Match]:
                 count = min(len(word.findall(text)) for word in words)
                 has_phrase = query.lower() in text.lower()
                 score = 4 * share(section.heading) + math.log(count) + has_phrase
-                line = max(filter(None, lines[1:]), key=share, default="").strip()
+                line = max(lines, key=lambda x: (x != lines[0], bool(x), share(x), x[:1] != "|"))
                 anchor = f"#{section.anchor}" if section.level > 1 else ""
-                scored.append((score, Match(topic + anchor, title, section.heading, line)))
+                scored.append((score, Match(topic + anchor, title, section.heading, line.strip())))
         if scored:
             score, match = max(scored, key=lambda pair: pair[0])
             score += 1 + 4 * share(f"{page.stem} {title}") + math.log(len(scored))
             is_secondary = page.parent.name in SECONDARY or page.stem in SECONDARY
-            ranked.append((score / 2 if is_secondary else score, match))
+            ranked.append((score / 3 if is_secondary else score, match))
     return [match for _, match in sorted(ranked, reverse=True)]

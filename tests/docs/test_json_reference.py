@@ -182,6 +182,7 @@ def use_keys(run: Any) -> None:
         run(line)
     run("put c 3", exits.CONFLICT)
     run("get missing", exits.ABSENT)
+    run("watch missing --mark-initial --count 1")
     run("add b 2", exits.REFUSED)
     Path("records.jsonl").write_text('{"key": "k", "value": 1}\n' * 2 + "{\n")
     run("import records.jsonl -b x", exits.FAILED)
@@ -237,7 +238,7 @@ def change_while_a_node_is_down(run: Any) -> None:
     run("status")
     run("cluster commit --dry-run")
     task = run("cluster commit --yes")["task"]
-    assert wait_until(lambda: any(x["transfers"] for x in run("transfers")["nodes"]), 60, 0.1)
+    assert wait_until(lambda: any(x["transfers"] for x in run("transfers")["nodes"]), 30, 0.1)
     monitor(run)
     run(f"tasks {task}")
     run(f"tasks {task} --abort --dry-run")
@@ -288,6 +289,7 @@ def test_real_output_matches_the_reference(
         with monkeypatch.context() as patch:
             patch.setenv("DYNAMO_NODE_METRICS", f"127.0.0.1:{client + 4}")
             patch.setenv("DYNAMO_TUNING_TRANSFER_BYTES_PER_S", "1024")
+            patch.setenv("DYNAMO_TUNING_TRANSFER_ARCS", "1")
             session.start("node start -c ring/n4.toml")
         run("node stop -c ring/n3.toml")
         assert wait_until(lambda: run("status")["nodes"][2]["state"] == "down", 60, 0.1)
@@ -303,4 +305,4 @@ def test_real_output_matches_the_reference(
         f"{name}.{key}" for name, each in json_fields.objects().items() for key in each.fields
     }
     unseen = [x for x in documented - session.fields if not re.fullmatch("|".join(NOT_SEEN), x)]
-    assert sorted(unseen) == []
+    assert not unseen, f"documented but never printed: {sorted(unseen)}"

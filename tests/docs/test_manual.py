@@ -86,11 +86,14 @@ def test_old_releases_appear_only_on_the_upgrade_page_and_in_the_internals() -> 
 
 
 def test_prose_lines_fit_100_columns() -> None:
+    too_long = []
     for page in {*PAGES} - {*GENERATED}:
         text = page.read_text("utf-8")
         shown = {line for block in blocks(text) for line in block.text.split("\n")}
         for number, line in enumerate(text.splitlines(), 1):
-            assert len(line) <= 100 or line[0] == "|" or line in shown, f"{page.name}:{number}"
+            if len(line) > 100 and line[0] != "|" and line not in shown:
+                too_long.append(f"{page.relative_to(ROOT)}:{number}")
+    assert too_long == []
 
 
 def escapes_the_tests(block: Block) -> bool:

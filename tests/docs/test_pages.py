@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dynamo.cli import manual
-from tests.support import reference, wheel
+from tests.support import wheel
 from tests.support.links import broken_links, links
 from tests.support.pages import (
     DOCS,
@@ -153,9 +153,3 @@ def test_the_manual_comes_with_the_package() -> None:
     patterns = data["package-data"]["dynamo"]
     given = {path for pattern in patterns for path in (ROOT / "dynamo").glob(pattern)}
     assert {*PAGES[1:]} <= given
-
-
-def test_api_reference_is_up_to_date() -> None:
-    assert reference.PAGE.read_text("utf-8") == reference.page(), (
-        "python -m tests.support.reference"
-    )

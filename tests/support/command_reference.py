@@ -162,9 +162,11 @@ def _row(parameter: click.Parameter) -> list[str]:
         default = "required"
     elif not default and value is not None and value is not False and value not in ("", ()):
         default = f"`{value}`"
+    if default and isinstance(parameter, click.Option):
+        meaning += " Required." if parameter.required else f" Default: {default.removesuffix('.')}."
     if variable := parameter.envvar or VARIABLES.get(parameter.name or ""):
         meaning += f" Environment variable: `{variable}`."
-    return [f"`{names}`", _type(parameter), default.removesuffix("."), meaning]
+    return [f"`{names}`", _type(parameter), meaning or default]
 
 
 def _parameters(parameters: Iterable[click.Parameter]) -> Iterator[str]:
@@ -172,9 +174,9 @@ def _parameters(parameters: Iterable[click.Parameter]) -> Iterator[str]:
     for parameter in parameters:
         rows[parameter.param_type_name].append(_row(parameter))
     if rows["argument"]:
-        yield _table(["argument", "type", "default"], [row[:3] for row in rows["argument"]])
+        yield _table(["argument", "type", "default"], rows["argument"])
     if rows["option"]:
-        yield _table(["option", "type", "default", "meaning"], rows["option"])
+        yield _table(["option", "type", "meaning and default"], rows["option"])
 
 
 def _command(path: str, command: click.Command) -> Iterator[str]:
@@ -239,7 +241,8 @@ def commands_page() -> str:
 def _json_type(annotation: str, is_nested: bool = False) -> str:
     name, arguments = json_fields.parse(annotation)
     if name == "|":
-        text = " or ".join(map(_json_type, arguments))
+        first, second = map(_json_type, arguments)
+        text = f"{first}{',' if ' of ' in first else ''} or {second}"
         return f"({text})" if is_nested else text
     if name == "tuple":
         return f"[{', '.join(map(_json_type, arguments))}]"
