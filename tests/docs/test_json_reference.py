@@ -33,6 +33,7 @@ NOT_SEEN = {
     r"Duplicate\..*": "they need a duplicate process",
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
+    r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
     r"ExportedKey\.identical": "it needs a put that is repeated during a failure",
 }
 
@@ -70,10 +71,10 @@ def test_every_json_command_has_a_documented_result() -> None:
     assert documented == {*json_commands()}
 
 
-def test_the_check_names_that_the_reference_explains_exist() -> None:
-    explained = re.findall(r"`(\w+)`", json_fields.objects()["Doctor"].fields["checks"].meaning)
-    assert explained
-    assert {*explained} <= {check.name for check in CHECKS}
+def test_the_reference_gives_the_label_of_each_check() -> None:
+    meaning = json_fields.objects()["Doctor"].fields["checks"].meaning
+    labels = {check.name: check.label for check in CHECKS if check.name != check.label}
+    assert dict(re.findall(r"`(\w+)` is ([\w-]+)", meaning)) == labels
 
 
 @pytest.mark.parametrize(
@@ -148,7 +149,7 @@ class Session:
                 process.terminate()
 
     def start(self, *lines: str) -> list[subprocess.Popen[str]]:
-        """Start servers, and check the line that each prints when it is ready."""
+        """Start commands that keep running, and check the first line that each prints."""
         processes = [self._processes.enter_context(self._process(line)) for line in lines]
         for line, process in zip(lines, processes, strict=True):
             assert process.stdout is not None
@@ -182,7 +183,6 @@ def use_keys(run: Any) -> None:
         run(line)
     run("put c 3", exits.CONFLICT)
     run("get missing", exits.ABSENT)
-    run("watch missing --mark-initial --count 1")
     run("add b 2", exits.REFUSED)
     Path("records.jsonl").write_text('{"key": "k", "value": 1}\n' * 2 + "{\n")
     run("import records.jsonl -b x", exits.FAILED)
@@ -213,7 +213,8 @@ def maintain(run: Any) -> None:
     ):
         run(line)
     run("config check ring/n1.toml missing.toml", exits.USAGE)
-    run("aside --offer", exits.ABSENT)
+    run("quarantine --restore", exits.ABSENT)
+    run("aside --forget", exits.ABSENT)
 
 
 def stage_and_clear(run: Any) -> None:
@@ -247,7 +248,7 @@ def change_while_a_node_is_down(run: Any) -> None:
 
 
 def use_without_a_ring(run: Any) -> None:
-    bug = "--profile short --plant nothing-superseded"
+    bug = "--profile short --bug nothing-superseded"
     for line in (
         *("salvage ring/n3", "salvage ring/n3 --into salvaged", "keys init secrets", "docs"),
         *("restore backup/n3 -c ring/n3.toml", "keys renew secrets/cluster.secret"),
@@ -279,8 +280,8 @@ def test_real_output_matches_the_reference(
         monkeypatch.setenv("DYNAMO_KEY", "ring/admin.key")
         session.start(*(f"node start -c ring/n{number}.toml" for number in (1, 2, 3)))
         run("health --wait 60s")
-        for server in session.start("console", "gateway --port 0"):
-            server.terminate()
+        for process in session.start("console", "gateway --port 0", "watch -g g --mark-initial"):
+            process.terminate()
         use_keys(run)
         monitor(run)
         maintain(run)
@@ -293,9 +294,10 @@ def test_real_output_matches_the_reference(
             session.start("node start -c ring/n4.toml")
         run("node stop -c ring/n3.toml")
         assert wait_until(lambda: run("status")["nodes"][2]["state"] == "down", 60, 0.1)
-        for line in ("put a 2", "delete b", "scan --r 1", "export partial.jsonl --r 1"):
-            run(line)
+        run("put a 2")
+        run("delete b")
         run("explain b", exits.ABSENT)
+        run("node drain n3", exits.UNHEALTHY, exits.REFUSED)
         stage_and_clear(run)
         change_while_a_node_is_down(run)
     use_without_a_ring(run)
