@@ -60,7 +60,7 @@ def check_merge(
 
     `examples` are two or three different values that your application stores. `tries` more
     combinations are generated from their parts, keeping whatever all examples share. `view`
-    normalizes results for comparison: use `view=sorted` if list order does not matter. The function
+    normalises results for comparison: use `view=sorted` if list order does not matter. The function
     must not mutate its arguments. Raising `dynamo.merge.Undecided` is not a violation.
     """
     if not examples:

@@ -107,9 +107,9 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         Siblings are merged, or raise ConflictError if there is no merge function. `r` is the read
         consistency level: a count, "one", "quorum" or "all". `pr` is how many of the responses must
-        come from primary replicas. `sites` is how many sites must each meet that level: a count or
-        "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too few
-        replicas respond.
+        come from replicas, not fallback nodes. `sites` is how many sites must each meet that level:
+        a count or "all". `timeout` is in seconds. Raises QuorumUnavailable or QuorumTimeout if too
+        few replicas respond.
         """
         if r is pr is sites is sloppy is timeout is None and (hit := self._hit(key, default)):
             return hit[0]
@@ -158,9 +158,9 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         `add`, this is not a lock during failures.
 
         `w` is the write consistency level: a count, "one", "quorum" or "all". `pw` is how many
-        acknowledgements must come from primary replicas. `sites` is how many sites must each meet
-        that level: a count or "all". `ttl` and `timeout` are seconds or a timedelta. After
-        QuorumTimeout, the write may still be applied.
+        acknowledgements must come from replicas, not fallback nodes. `sites` is how many sites must
+        each meet that level: a count or "all". `ttl` and `timeout` are seconds or a timedelta.
+        After QuorumTimeout, the write may still be applied.
         """
         options = WriteArgs(w, pw, sloppy, durable, ttl, timeout, sites)
         flow = operations.put(self._calls, key, value, context, options, if_match)
