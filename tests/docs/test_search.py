@@ -22,7 +22,9 @@ TERMS = {
     "change-the-ring": ["rebalance", "decommission"],
     "sites": ["data centre", "region", "replication lag"],
     "admin": ["rolling restart", "decommission", "drain"],
-    "operate": ["monitoring", "troubleshooting", "rate limit"],
+    "operate": ["systemd", "rolling restart", "exit code"],
+    "monitoring": ["monitoring", "troubleshooting", "rate limit"],
+    "production": ["checklist", "sizing"],
 }
 
 
