@@ -42,8 +42,9 @@ def main_limits() -> dict[str, int]:
 
 
 SOURCES = dict(rows("internals/limits.md", "Sources of the main limits"))
+OTHERS = rows("internals/limits.md", "Other limits") + rows("internals/console.md", "Limits")
 LIMITS = {name: (most, SOURCES.get(name, "")) for name, most in main_limits().items()}
-LIMITS |= {row[0]: (number(row[1]), row[3]) for row in rows("internals/limits.md", "Other limits")}
+LIMITS |= {row[0]: (number(row[1]), row[3]) for row in OTHERS}
 SECTIONS = {f"[{name}]": kind for name, kind in config._SECTIONS.items()}
 SECTIONS["[[members]]"] = config.MemberSection
 
@@ -60,9 +61,8 @@ def test_every_setting_is_documented_with_its_default(section: str) -> None:
 
 
 def test_each_main_limit_has_a_source_and_is_listed_once() -> None:
-    others = [row[0] for row in rows("internals/limits.md", "Other limits")]
     assert list(SOURCES) == list(main_limits())
-    assert len(LIMITS) == len(SOURCES) + len(others)
+    assert len(LIMITS) == len(SOURCES) + len(OTHERS)
 
 
 @pytest.mark.parametrize(
