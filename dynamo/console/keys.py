@@ -31,7 +31,6 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
-from dynamo.core.values.crdt import CRDT_TAG
 
 PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
 SEARCH_S = 3.0
@@ -188,11 +187,12 @@ def _preview(value: Value) -> str:
 
 
 def _condition(view: KeyView) -> dict[str, object]:
-    """Return whether the replicas agree, and how many siblings the application has to resolve."""
-    merges = all(value.payload.startswith(CRDT_TAG) for value in view.shown)
+    """Return whether the responding replicas agree, and how many siblings need resolving."""
+    replicas = [version for version in view.versions if version.is_replica]
     return {
-        "converged": all(version.current for version in view.versions if version.is_replica),
-        "conflict": len(view.shown) if len(view.shown) > 1 and not merges else 0,
+        "converged": all(version.current for version in replicas if version.responded),
+        "silent": sum(not version.responded for version in replicas),
+        "conflict": len(view.shown) if len(view.shown) > 1 and not view.is_crdt else 0,
     }
 
 

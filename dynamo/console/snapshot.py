@@ -44,15 +44,11 @@ def problems(inputs: CheckInput) -> list[Problem]:
     for check, findings in checks.findings(_with_surveyed_hints(inputs)).items():
         for finding in findings:
             nodes = tuple(name for name in finding.nodes if name in inputs.survey.ring.nodes)
-            what, why, fix = map(_for_browser, (finding.what, finding.why, finding.fix))
-            if inputs.membership.running and what == inputs.membership.change_text():
-                what = "a ring change is in progress"  # its progress bar has the numbers
-            result.append(Problem(check, nodes, finding._replace(what=what, why=why, fix=fix)))
+            if inputs.membership.running and finding.what == inputs.membership.change_text():
+                # Its progress bar has the numbers.
+                finding = finding._replace(what="a ring change is in progress")
+            result.append(Problem(check, nodes, finding))
     return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
-
-
-def _for_browser(text: str) -> str:
-    return text.replace("this command", "the console").replace("run the command", "run the console")
 
 
 def _with_surveyed_hints(inputs: CheckInput) -> CheckInput:
@@ -72,8 +68,8 @@ def snapshot(
     lag: Sequence[SiteLag] = (),
 ) -> dict[str, object]:
     """Return the output of `dynamo status --json`, extended with what the page draws."""
-    survey = inputs.survey
-    result = status_json(survey, inputs.membership, verdict(inputs), lag)
+    survey, health = inputs.survey, verdict(inputs)
+    result = status_json(survey, inputs.membership, health, lag)
     for node in result["nodes"]:
         node["metrics"] = metrics.get(node["name"], Point())._asdict()
     under_replicated: set[int] = set()
@@ -84,7 +80,7 @@ def snapshot(
             segments = _segments(site, inputs.membership.moving_among(site.ring.nodes.keys()))
             result["sites"][index] |= {"segments": segments, "under_replicated": len(below)}
     return result | {
-        "message": _for_browser(result["message"]),
+        "verdict": health.label.lower(),
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
         "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),

@@ -159,11 +159,14 @@ def test_only_siblings_that_need_resolving_are_a_conflict(ring, link):
 def test_concurrent_increments_are_not_a_conflict():
     with dynamo.local(nodes=3) as ring, served("console", "--url", ring.url) as link:
         ring.partition(["n1"], ["n2", "n3"])
-        for name in ("n1", "n2"):
-            with ring.client(via=name, w=1, r=1) as kv:
+        for name, w in (("n1", 1), ("n2", 2)):
+            with ring.client(via=name, w=w, r=1) as kv:
                 kv.counter("visits").increment()
         result = api(link, "key", key="visits").json()
         assert (len(result["values"]), result["conflict"], result["converged"]) == (2, 0, False)
+        ring.kill("n1")
+        result = api(link, "key", key="visits").json()
+        assert (result["converged"], result["silent"]) == (True, 1)
 
 
 @pytest.mark.thorough

@@ -175,6 +175,9 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
     ring.start("n1")
     expect(page.get_by_role("alert")).to_be_empty()
     expect(region(page, "Health")).to_contain_text("1 of 5")
+    expect(region(page, "Recent events")).to_contain_text(
+        "Lost contact with the ring resolved after"
+    )
 
 
 @pytest.mark.thorough

@@ -2,10 +2,12 @@
 
 import { href } from "./api.js";
 import { h } from "./dom.js";
+import { plural } from "./format.js";
 
 export const COLORS = 8;
 export const LEVELS = {
-  healthy: "good", changing: "info", recovering: "warn", degraded: "warn", critical: "bad",
+  healthy: "good", starting: "info", changing: "info",
+  recovering: "warn", degraded: "warn", critical: "bad",
 };
 // A command in a sentence ends at unquoted punctuation, or at a word that resumes the sentence.
 const RESUME = "shows|lists|keeps|exports|returns|compares|generates|for|after|and|or|on|to|if";
@@ -60,11 +62,14 @@ export function findingList(findings) {
       nextStep(fix)))));
 }
 
-/** A key's conflict, or else whether its replicas agree. Only a key without either is green. */
-export function keyBadges({ conflict, converged }) {
-  return h("span.chips",
+/** The problems of a key, or a green badge if it has none. */
+export function keyBadges({ conflict, converged, silent }) {
+  const problems = [
     conflict > 0 && badge("bad", `conflict: ${conflict} siblings`),
-    converged ? !conflict && badge("good", "in sync") : badge("warn", "not in sync"));
+    !converged && badge("warn", "not in sync"),
+    silent > 0 && badge("warn", `${plural(silent, "replica")} unreachable`),
+  ];
+  return h("span.chips", problems.some(Boolean) ? problems : badge("good", "in sync"));
 }
 
 /**

@@ -55,8 +55,8 @@ function eventGroup(events, ongoing) {
     events.find(({ kind }) => kind === "warn") ?? events[0];
   const ontoggle = (event) => (event.target.open ? expanded.add(group) : expanded.delete(group));
   const latest = events.at(-1);
-  const outcome = latest !== main && h("span.muted",
-    `· ${duration(Math.max(1, Math.round(latest.at - main.at)))} later: ${latest.text}`);
+  const outcome = latest.kind === "good" && latest !== main && !main.change &&
+    badge("good", `resolved after ${duration(Math.ceil(latest.at - main.at))}`);
   return h("li", h("details", { "data-key": `${group} ${at}`, open: expanded.has(group), ontoggle },
     line("summary", main, ongoing || outcome, h("span", plural(events.length, "event"))),
     h("ol", events.map((event) => line("li", event)))));
