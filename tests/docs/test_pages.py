@@ -44,6 +44,25 @@ def name(page: Path) -> str:
     return str(page.relative_to(DOCS))
 
 
+def task_text(task: str) -> tuple[str, str]:
+    """Return a task's page and its section."""
+    path, _, anchor = task.partition("#")
+    text = (DOCS / path).read_text("utf-8")
+    if not anchor:
+        return text, text
+    parsed = manual.sections(DOCS / path)
+    first, *rest = parsed[[section.anchor for section in parsed].index(anchor) :]
+    section = text[text.index(f"\n{first.lines[0]}\n") :]
+    if following := next((x for x in rest if x.level <= first.level), None):
+        section = section[: section.index(f"\n{following.lines[0]}\n")]
+    return text, section
+
+
+def has_earlier_commands(page: str, section: str) -> bool:
+    """Return whether a section's commands follow others, so that they need a run of their own."""
+    return bool(commands(section) and commands(page.partition(section)[0]))
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory in which the wheel is installed."""
@@ -51,7 +70,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.net
-@pytest.mark.parametrize("page", WITH_PROGRAMS, ids=name)
+@pytest.mark.parametrize("page", [x for x in WITH_PROGRAMS if name(x) not in TASKS], ids=name)
 def test_the_examples_of_a_page_run(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,24 +88,13 @@ def test_the_examples_of_a_page_run(
 @pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> None:
     """The internals are for contributors, who have a checkout. All other pages use the wheel."""
-    shown = script(page.read_text("utf-8"))
-    printed = type_in(shown, tmp_path, None if page.parent.name == "internals" else site)
+    text = page.read_text("utf-8")
+    for task in TASKS:
+        if task.startswith(name(page)) and has_earlier_commands(*task_text(task)):
+            text = text.replace(task_text(task)[1], "")
+    printed = type_in(script(text), tmp_path, None if page.parent.name == "internals" else site)
     if page.name == "change-the-ring.md":
-        assert printed.count("DONE: ") == 6, "join, leave, replace, N twice, scatter width"
-
-
-def task_text(task: str) -> tuple[str, str]:
-    """Return a task's page, and its section with the page's need for a local ring."""
-    path, _, anchor = task.partition("#")
-    text = (DOCS / path).read_text("utf-8")
-    if not anchor:
-        return text, text
-    parsed = manual.sections(DOCS / path)
-    first, *rest = parsed[[section.anchor for section in parsed].index(anchor) :]
-    section = text[text.index(f"\n{first.lines[0]}\n") :]
-    if following := next((x for x in rest if x.level <= first.level), None):
-        section = section[: section.index(f"\n{following.lines[0]}\n")]
-    return text, f"{NEEDS_RING if NEEDS_RING in text else ''}\n{section}"
+        assert printed.count("DONE: ") == 5, "join, leave, N twice, scatter width"
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -104,15 +112,17 @@ def test_the_index_links_to_a_task_whose_examples_all_run(task: str) -> None:
 @pytest.mark.parametrize("task", TASKS)
 def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path) -> None:
     page, section = task_text(task)
-    shown = script(section) if commands(section) else []
-    if [x.text for x in shown] == [x.text for x in script(page)[: len(shown)]]:
-        shown = []  # `test_the_commands_of_a_page_run` begins with exactly these commands
+    shown = []  # a page's first commands run in `test_the_commands_of_a_page_run`
+    if has_earlier_commands(page, section):
+        shown = script(f"{NEEDS_RING}\n{section}" if NEEDS_RING in page else section)
     if program := "\n".join(block.text for block in programs(section, slow=False)):
         (tmp_path / "task.py").write_text(program, "utf-8")
         shown.append(Block("sh", 0, "python task.py\n", ""))
     topic = task.replace(".md", "")
     printed = type_in([Block("sh", 0, f"dynamo docs {topic}\n", ""), *shown], tmp_path, site)
     assert f"\n{re.findall('(?m)^#+ .*', section)[0]}\n" in printed
+    if task.endswith("#replace-a-dead-node"):
+        assert printed.count("DONE: ") == 1
 
 
 @pytest.mark.thorough
