@@ -181,7 +181,9 @@ def _parameters(parameters: Iterable[click.Parameter]) -> Iterator[str]:
 
 def _command(path: str, command: click.Command) -> Iterator[str]:
     yield f"{'#' * (2 + path.count(' '))} {path}\n"
-    usage = " ".join(command.collect_usage_pieces(click.Context(command)))
+    # click caches a command's help option, so the context needs the command's own settings.
+    context = click.Context(command, **command.context_settings)
+    usage = " ".join(command.collect_usage_pieces(context))
     if not isinstance(command, click.Group):
         yield f"`dynamo {path} {usage}`\n"
     for text in inspect.cleandoc(command.help or "").split("\n\n"):
