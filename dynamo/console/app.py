@@ -74,7 +74,7 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     connection = monitor.connection
     default_bucket = connection.options().bucket
 
-    def state(request: Request) -> object:
+    def state(request: Request) -> dict[str, object]:
         window, allowed = request.query_params.get("window", ""), [*map(str, WINDOWS_S)]
         if window and window not in allowed:
             raise HttpError(400, f"window must be {join_words(allowed, 'or')} seconds")
@@ -101,6 +101,7 @@ def _application(monitor: Monitor, token: str, demo: Demo | None) -> ASGIApp:
     api, buckets = partial(_api, connection, token), Buckets(connection)
     routes = [
         api("state", state),
+        api("history", lambda request: state(request)["history"]),
         api("buckets", lambda x: buckets.state(monitor.survey, "count" in x.query_params)),
         api("keys", listing),
         api("rows", rows),

@@ -44,6 +44,7 @@ def test_the_table_is_current():
     assert update_moved.text_of(table) == update_moved.TABLE.read_text("utf-8")
 
 
+@pytest.mark.rocksdb
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp_path):
     paths = [
@@ -63,6 +64,7 @@ def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp
     assert in_new_process(program) == []
 
 
+@pytest.mark.rocksdb
 def test_an_old_module_path_returns_the_current_module():
     for old, path in moved.table()["modules"].items():
         module, current = import_module(old), import_module(path)
@@ -72,6 +74,7 @@ def test_an_old_module_path_returns_the_current_module():
             assert module is current
 
 
+@pytest.mark.rocksdb
 def test_an_old_name_returns_its_successor():
     assert import_module("dynamo.core.roster").Roster.__name__ == "ClusterState"
     assert import_module("dynamo.core.config").quorum(3) == 2

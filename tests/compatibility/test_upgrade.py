@@ -29,7 +29,7 @@ from tests.support.release1 import FIRST_RELEASE
 from tests.support.releases import RELEASES, code_of, environment, unpack
 from tests.support.ringload import Load
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
 
 BEFORE_PROPERTIES = "2d142c2"  # the last commit without bucket properties
 KEYS = [f"key{number}" for number in range(20)]

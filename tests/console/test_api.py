@@ -52,11 +52,16 @@ def rows_of(link, **query):
     return rows
 
 
-@pytest.mark.parametrize("path", ["state", "buckets", "keys", "rows", "key"])
+@pytest.mark.parametrize("path", ["state", "history", "buckets", "keys", "rows", "key"])
 def test_every_route_requires_the_token_and_is_read_only(link, path):
     assert fetch(link, f"/api/{path}").status == 401
     assert api(link + "é", path).status == 401
     assert api(link, path, "POST").status == 405
+
+
+def test_history_has_a_route_of_its_own(link):
+    history = api(link, "history", window="900").json()
+    assert history.keys() == api(link, "state").json()["history"].keys()
 
 
 def test_only_the_page_is_served(link):
