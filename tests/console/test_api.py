@@ -60,7 +60,7 @@ def test_every_route_requires_the_token_and_is_read_only(link, path):
 
 
 def test_history_has_a_route_of_its_own(link):
-    history = api(link, "history", window="900").json()
+    history = api(link, "history", window="600").json()
     assert history.keys() == api(link, "state").json()["history"].keys()
 
 
