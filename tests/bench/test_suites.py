@@ -193,7 +193,7 @@ def test_scale_reads_back_a_directly_filled_ring(capsys: pytest.CaptureFixture[s
     words = "scale --nodes 2 --keys 300 --seconds 0.1 --repeats 1 --json"
     assert command.main(words.split()) == command.OK
     (row,) = command.report_of(json.loads(capsys.readouterr().out)).tables[0].rows
-    assert row[:2] == ["2", "300"]
+    assert row[1:3] == ["2", "300"]
     assert "0" not in row
 
 

@@ -14,6 +14,7 @@ import gc
 import os
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
 from types import CodeType, FrameType, TracebackType
@@ -46,6 +47,11 @@ def looks_after(code: CodeType) -> frozenset[int]:
     """Return the offsets of the instructions after which Python checks for signals."""
     looks = [at.offset for at in dis.get_instructions(code) if at.opname in LOOKS]
     return frozenset([BEGINNING, *looks])
+
+
+def is_in_finalizer(frame: FrameType) -> bool:
+    """Whether a `__del__` method is running. Python discards its exceptions too."""
+    return any(outer.f_code.co_name == "__del__" for outer, _ in traceback.walk_stack(frame))
 
 
 class CtrlC:
@@ -87,7 +93,7 @@ class CtrlC:
             self._last[frame] = frame.f_lasti
             if looked:
                 self._left -= 1
-                if self._left < 0:
+                if self._left < 0 and not is_in_finalizer(frame):
                     self.came = True
                     raise KeyboardInterrupt
         return self._trace
