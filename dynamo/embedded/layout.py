@@ -20,6 +20,7 @@ from dynamo.core.base.config import SITES_MAX, Config, check_site_name
 from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES, ENGINES
+from dynamo.storage.engines import AUTO, engine_of
 
 # The settings in which `local` differs from a node's defaults. Options override them.
 LOCAL = {
@@ -209,7 +210,11 @@ def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, A
         "durability": running["durability"],
         **running["options"],
     }
-    names = [name for name in {**wanted, **actual} if name not in ("log", "log_level")]
+    ignored = ["log", "log_level"]
+    actual["engine"] = engine_of(path / running["nodes"][0] / "data")
+    if wanted.get("engine", AUTO) == AUTO or actual["engine"] is None:
+        ignored.append("engine")
+    names = [name for name in {**wanted, **actual} if name not in ignored]
     mine, theirs = ({x: y.get(x, CORE_DEFAULTS.get(x)) for x in names} for y in (wanted, actual))
     other = [name for name in names if mine[name] != theirs[name]]
     if other:

@@ -116,6 +116,17 @@ def test_earlier_releases_refuse_a_sqlite_directory(tmp_path, release):
         assert read_all(ring.url) == KEYS
 
 
+@pytest.mark.parametrize("first", [{}, {"engine": "sqlite"}])
+def test_running_ring_is_shared_unless_another_engine_is_named(tmp_path, monkeypatch, first):
+    hide_rocksdict(monkeypatch)
+    with dynamo.local(1, tmp_path, **first) as ring:
+        for options in ({}, {"engine": "auto"}, {"engine": "sqlite"}):
+            with dynamo.local(1, tmp_path, **options) as other:
+                assert other.url == ring.url
+        with pytest.raises(dynamo.ConfigurationError, match="engine=sqlite, not engine=rocksdb"):
+            dynamo.local(1, tmp_path, engine="rocksdb").open()
+
+
 def test_corrupt_store_is_kept_and_rebuilt_from_the_other_replicas(tmp_path):
     with dynamo.local(3, tmp_path, engine="sqlite") as ring:
         fill(ring.url)
