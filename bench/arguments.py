@@ -19,6 +19,7 @@ from bench.peers import suite as peers
 from bench.scale import scatter
 from bench.scale import suite as scale
 from bench.sites import suite as sites
+from dynamo.storage import ENGINES
 
 T = TypeVar("T")
 EXITS = "exit codes: 0 success, 1 wrong data, missed goal or regression, 2 usage, 5 invalid result"
@@ -156,7 +157,8 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add = command("scale", "measure cost by ring size and data size", scale.Config, common)
     add("--nodes", listed(number(1, 24)), "ring sizes, each measured with the first key count")
     add("--keys", listed(KEYS), "key counts, each measured with the first ring size")
-    add("--engines", listed(str), "storage engines, measured in turn: auto, rocksdb or sqlite")
+    engine = pattern(f"({'|'.join(ENGINES)})", "sqlite", str)
+    add("--engines", listed(engine), f"storage engines, measured in turn: {', '.join(ENGINES)}")
 
     about = "measure CPU time, rebuild time and the risk of data loss by scatter width"
     add = command("scatter", about, scatter.Config, f"--durability --size --in-flight {OUTPUT}")

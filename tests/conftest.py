@@ -1,6 +1,6 @@
 """Test selection and process-wide setup.
 
-    python -m pytest                  the quick tests, in about five minutes
+    python -m pytest                  the quick tests, in about nine minutes
     python -m pytest --thorough       the tests marked `thorough`; `.ci/run` runs both sets
     python -m pytest tests/test_X.py  the quick and thorough tests of one file
     python -m pytest -m slow          long campaigns

@@ -197,6 +197,15 @@ def test_scale_reads_back_a_directly_filled_ring(capsys: pytest.CaptureFixture[s
     assert "0" not in row
 
 
+def test_scale_rejects_an_unknown_engine_before_it_measures(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit) as exited:
+        command.main(["scale", "--nodes", "1", "--keys", "10", "--engines", "sqlite,sqllite"])
+    assert exited.value.code == 2
+    assert "Starting" not in capsys.readouterr().err
+
+
 # --- Hot keys -----------------------------------------------------------------------------------
 
 

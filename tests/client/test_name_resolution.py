@@ -158,6 +158,7 @@ def interrupted(thread: threading.Thread) -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
     """The parent's lookup in progress has no thread in the child."""
     with FakeRing() as ring:

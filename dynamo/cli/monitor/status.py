@@ -177,15 +177,15 @@ def _print_duplicates(shell: Shell, survey: Survey) -> None:
 def _print_tombstones(shell: Shell, survey: Survey) -> None:
     """Report the tombstones, which KEYS includes, and what blocks their purge."""
     keys, since_ms, kept = survey.tombstones()
-    if keys:
-        shell.print("KEYS includes deleted keys whose tombstones have not been purged yet.")
-    if keys and kept:
+    if not keys:
+        return
+    shell.print("KEYS includes deleted keys whose tombstones have not been purged yet.")
+    if kept:
         age = duration_text(time.time() - since_ms / 1000)
         what = plural(keys, "tombstone is", "tombstones are")
         why = "; ".join(kept.values())
         shell.print(show.text(f"{what} waiting to be purged, the oldest for {age}: {why}."))
-    if keys:
-        shell.print()
+    shell.print()
 
 
 def _agreement(survey: Survey, membership: Membership) -> str:
