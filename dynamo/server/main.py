@@ -299,7 +299,7 @@ def _loop(
     if settings.durability == "memory":
         record_pid(settings)
     _announce(settings, store.engine)
-    server.run(between_turns)
+    server.run(between_turns, reclaimer.wait_ms)
     return node.duplicates.should_restart(monotonic_ms())
 
 

@@ -87,6 +87,10 @@ class Reclaimer:
             "error": self._error,
         }
 
+    def wait_ms(self, now_ms: int) -> int | None:
+        """How long the event loop may wait before `poll` has to advance a running compaction."""
+        return None if self._job is None else max(0, self._sample_ms - now_ms)
+
     def poll(self, now_ms: int) -> None:
         """Start or finish a compaction if it is due. Call this between steps."""
         if now_ms < self._sample_ms or (store := self._store) is None:

@@ -86,6 +86,18 @@ def test_deletes_during_a_compaction_cause_another_after_a_pause():
     assert [store.started_by(second) for second in (10, 49, 50)] == [1, 1, 2]
 
 
+def test_an_idle_node_wakes_for_each_step_of_a_compaction():
+    store = FakeStore()
+    store.started_by(0)
+    assert store.reclaimer.wait_ms(10) is None
+    store.volume = Volume(-30 * MIB, 1000)
+    store.started_by(1)
+    assert [store.reclaimer.wait_ms(now_ms) for now_ms in (1_010, 1_200)] == [40, 0]
+    store.jobs[0].running = False
+    store.started_by(2)
+    assert store.reclaimer.wait_ms(2_010) is None
+
+
 def test_a_full_disk_is_compacted_once_and_then_after_any_delete():
     store = FakeStore()
     store.has_space = False
@@ -229,6 +241,7 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@pytest.mark.timeout(300)
 @on_each_engine
 def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
     value = os.urandom(MIB)

@@ -30,7 +30,7 @@ from dynamo.storage import (
     synced,
 )
 from dynamo.storage.engines import ENGINE_FILE, SQLITE_FILE, engine_of, record_engine
-from dynamo.storage.sqlite import corruption, database
+from dynamo.storage.sqlite import compaction, corruption, database
 from dynamo.storage.sqlite import offline as sqlite_offline
 from tests.storage.test_storage_crash import check_rows, kill, read_until, start
 from tests.support.engines import ENGINES, hide_rocksdict
@@ -217,9 +217,7 @@ def test_snapshot_excludes_the_open_batch_and_later_commits(tmp_path):
         snapshot = store.snapshot()
         store.delete_range(OBJECTS, b"", b"key00500")
         store.commit()
-        job = store.compact()
-        while job.running:
-            job.advance()
+        store.compact().advance()
         snapshot.save(tmp_path / "copy")
         assert len(list(store.scan(OBJECTS))) == 101
     with closing(open_n1(tmp_path / "copy", "auto")) as copy:
@@ -262,11 +260,107 @@ def test_compaction_returns_the_space_of_deleted_and_shrunken_rows(tmp_path, rep
         store.commit()
         assert store.disk_bytes() > 3_000_000
         store.put(OBJECTS, b"open", b"1")
-        job = store.compact()
-        while job.running:
-            job.advance()
-        assert (job.error, store.disk_bytes() < 700_000) == ("", True)
+        finish(store.compact())
+        assert store.disk_bytes() < 700_000
         assert dict(store.scan(OBJECTS)) == rows | {b"open": b"1"}
+
+
+def finish(job):
+    while job.running:
+        job.advance()
+    assert not job.error
+
+
+def pages(store, counter="freelist_count"):
+    return store._db.execute(f"PRAGMA {counter}").fetchone()[0]
+
+
+@pytest.fixture
+def sparse(tmp_path, monkeypatch):
+    """A store with 2 MB of rows among 30 MB of free pages. Each step is one transaction."""
+    monkeypatch.setattr(compaction, "STEP_S", 0)
+    rng = random.Random(2)
+    rows = {b"%03d" % number: rng.randbytes(100_000) for number in range(320)}
+    with closing(open_n1(tmp_path / "n1")) as store:
+        for key, value in rows.items():
+            store.put(OBJECTS, key, value)
+        store.commit()
+        for key in rng.sample(sorted(rows), 300):
+            store.delete(OBJECTS, key)
+            del rows[key]
+        store.commit()
+        yield store, rows
+
+
+def add_padding(store):
+    job = store.compact()
+    while pages(store) > compaction.FREE_PAGES_MAX:
+        job.advance()
+    return job
+
+
+def test_compaction_shrinks_the_file_only_while_the_free_list_is_short(sparse):
+    store, rows = sparse
+    assert pages(store) > 3 * compaction.FREE_PAGES_MAX
+    size = pages(store, "page_count")
+    job = store.compact()
+    assert pages(store, "page_count") == size
+    while job.running:
+        free, size = pages(store), pages(store, "page_count")
+        job.advance()
+        assert pages(store, "page_count") <= size
+        assert pages(store, "page_count") == size or free <= compaction.FREE_PAGES_MAX
+    assert (job.error, store.disk_bytes() < 2_200_000) == ("", True)
+    assert dict(store.scan(OBJECTS)) == rows
+    database.verify(store._db, 0, in_full=True)
+
+
+def test_puts_during_a_compaction_reuse_the_padding(sparse):
+    store, rows = sparse
+    size = pages(store, "page_count")
+    job = add_padding(store)
+    for number in range(120):
+        rows[b"new%d" % number] = bytes(200_000)
+        store.put(OBJECTS, b"new%d" % number, bytes(200_000))
+        store.write()
+        job.advance()
+        assert pages(store, "page_count") <= size
+    finish(job)
+    assert dict(store.scan(OBJECTS)) == rows
+
+
+def test_padding_is_freed_after_a_restart_and_in_a_copy(sparse, tmp_path):
+    store, rows = sparse
+    free = pages(store)
+    add_padding(store)
+    store.checkpoint(tmp_path / "copy")
+    store.close(clean=False)
+    for name in ("n1", "copy"):
+        with closing(open_n1(tmp_path / name)) as reopened:
+            assert (pages(reopened), dict(reopened.scan(OBJECTS))) == (free, rows)
+
+
+def test_salvage_ignores_padding(sparse, tmp_path):
+    store, rows = sparse
+    add_padding(store)
+    store.close()
+    DAMAGE["header"](tmp_path / "n1" / SQLITE_FILE)
+    with offline.open_salvage_reader(tmp_path / "n1", tmp_path / "draft") as reader:
+        assert (dict(reader.rows(OBJECTS)), reader.gaps) == (rows, [])
+
+
+def test_compaction_waits_for_a_snapshot_instead_of_growing_the_log(sparse, tmp_path):
+    store, rows = sparse
+    store._db.executescript("PRAGMA wal_checkpoint(TRUNCATE); BEGIN")
+    with closing(store.snapshot()):
+        job = store.compact()
+        for _ in range(1_000):
+            job.advance()
+        assert job.running
+        assert (tmp_path / "n1" / database.LOG_FILE).stat().st_size < 21 << 20
+    finish(job)
+    assert store.disk_bytes() < 2_200_000
+    assert dict(store.scan(OBJECTS)) == rows
 
 
 def test_log_stays_bounded(tmp_path, monkeypatch):

@@ -2,6 +2,11 @@
 
 SQLite has one writer, so the work is done in short steps between those of the node. Each step moves
 pages from the end of the file into free ones, which needs no space beyond the write-ahead log.
+
+SQLite searches its whole free list for each page that it removes, which would make the total time
+quadratic. A compaction therefore keeps that list short. It fills the surplus free pages with the
+rows of a padding table, and deletes those rows again as the list drains. New data can still reuse
+the space, and the time is proportional to the amount that is returned.
 """
 
 from __future__ import annotations
@@ -10,8 +15,19 @@ import sqlite3
 import time
 from collections.abc import Callable
 
+from dynamo.storage.sqlite import database
+
 STEP_S = 0.01
 PAGES_PER_TRANSACTION = 64
+# Padding is added above the maximum length of the free list, and deleted below the minimum.
+FREE_PAGES_MIN = 1_024
+FREE_PAGES_MAX = 2_048
+
+_ADD_PADDING = f"""
+    CREATE TABLE IF NOT EXISTS padding (zeros BLOB);
+    INSERT INTO padding VALUES (zeroblob({PAGES_PER_TRANSACTION * database.PAGE_BYTES}));
+"""
+_DELETE_PADDING = "DELETE FROM padding WHERE rowid = (SELECT max(rowid) FROM padding)"
 
 Step = Callable[[sqlite3.Connection], None]
 
@@ -19,11 +35,12 @@ Step = Callable[[sqlite3.Connection], None]
 class Vacuum:
     """One compaction, which `advance` performs. If it fails, `error` says why."""
 
-    def __init__(self, run: Callable[[Step], str]) -> None:
+    def __init__(self, run: Callable[[Step], str], is_log_full: Callable[[], bool]) -> None:
         """`run` calls a step with the store's connection, and returns an error text or ""."""
         self.error = ""
         self.running = True
         self._run = run
+        self._is_log_full = is_log_full
 
     def advance(self) -> None:
         """Free pages for about `STEP_S`."""
@@ -33,9 +50,43 @@ class Vacuum:
 
     def _step(self, connection: sqlite3.Connection) -> None:
         until_s = time.monotonic() + STEP_S
-        while connection.execute("PRAGMA freelist_count").fetchone()[0]:
-            connection.executescript(f"PRAGMA incremental_vacuum({PAGES_PER_TRANSACTION})")
+        while not self._is_log_full() or _truncate_files(connection):
+            if not _free_pages(connection):
+                self.running = not _truncate_files(connection)
+                return
             if time.monotonic() >= until_s:
                 return
-        connection.executescript("PRAGMA wal_checkpoint(TRUNCATE)")  # this truncates both files
-        self.running = False
+
+
+def drop_padding(connection: sqlite3.Connection) -> None:
+    """Free the padding of an interrupted compaction. On a full disk, the next one does that."""
+    try:
+        connection.execute("DROP TABLE IF EXISTS padding")
+    except sqlite3.Error as error:
+        if not database.is_disk_full(error):
+            raise
+
+
+def _free_pages(connection: sqlite3.Connection) -> bool:
+    """Run the next transaction of a compaction. Returns False if there is none."""
+    free = connection.execute("PRAGMA freelist_count").fetchone()[0]
+    if free > FREE_PAGES_MAX:
+        connection.executescript(_ADD_PADDING)
+    elif free < FREE_PAGES_MIN and _has_padding(connection):
+        if not connection.execute(_DELETE_PADDING).rowcount:
+            connection.execute("DROP TABLE padding")
+    elif free:
+        connection.executescript(f"PRAGMA incremental_vacuum({PAGES_PER_TRANSACTION})")
+    else:
+        return False
+    return True
+
+
+def _has_padding(connection: sqlite3.Connection) -> bool:
+    return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'padding'").fetchall())
+
+
+def _truncate_files(connection: sqlite3.Connection) -> bool:
+    """Empty the log and truncate the database. Returns False while a snapshot prevents that."""
+    is_blocked = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]
+    return not is_blocked

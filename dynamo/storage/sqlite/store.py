@@ -32,7 +32,7 @@ from dynamo.storage.disk_store import _PREFIX, Changes, DiskStore, KeyRange, _bo
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked, prepare_directory
 from dynamo.storage.sqlite import corruption, database
-from dynamo.storage.sqlite.compaction import Vacuum
+from dynamo.storage.sqlite.compaction import Vacuum, drop_padding
 from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
 from dynamo.storage.sqlite.snapshot import Snapshot
 from dynamo.storage.synced import sync
@@ -62,6 +62,8 @@ class SqliteStore(DiskStore):
                 record_engine(self._path, SQLITE)
                 self._db = resources.enter_context(closing(database.open_read_write(self._path)))
                 self._start_log()
+                drop_padding(self._db)
+                self._db.execute("BEGIN")
                 self._log_file = self._open_file(resources, LOG_FILE)
                 self._counter_file = self._open_file(resources, COUNTER_FILE)
                 self._commits = database.stored_commits(self._db)
@@ -73,13 +75,13 @@ class SqliteStore(DiskStore):
         # After a failed sync, parts of the log may exist only in the kernel's cache (S3). Copying
         # the log into the database writes them again.
         log_bytes = min(LOG_BYTES, int(shutil.disk_usage(self._path).total * LOG_SHARE))
+        self._log_bytes_max = log_bytes * 5 // 4
         self._db.executescript(
             f"""
             PRAGMA wal_checkpoint(TRUNCATE);
             PRAGMA wal_autocheckpoint = {max(1, log_bytes // database.PAGE_BYTES)};
-            PRAGMA journal_size_limit = {log_bytes * 5 // 4};
+            PRAGMA journal_size_limit = {self._log_bytes_max};
             PRAGMA busy_timeout = 0;
-            BEGIN;
             """
         )
 
@@ -201,7 +203,7 @@ class SqliteStore(DiskStore):
         if not self._open:
             self._raise_closed()
         if self._compaction is None or not self._compaction.running:
-            self._compaction = Vacuum(self._maintain)
+            self._compaction = Vacuum(self._maintain, self._is_log_full)
             self._compaction.advance()
         return self._compaction
 
@@ -220,6 +222,9 @@ class SqliteStore(DiskStore):
                 raise self._stop("a compaction", error) from error
             return database.describe(error)
         return ""
+
+    def _is_log_full(self) -> bool:
+        return os.fstat(self._log_file).st_size > self._log_bytes_max
 
     def compactions_paused(self) -> bool:
         """False: SQLite reuses free pages without a compaction."""
