@@ -86,7 +86,7 @@ def test_deletes_during_a_compaction_cause_another_after_a_pause():
     assert [store.started_by(second) for second in (10, 49, 50)] == [1, 1, 2]
 
 
-def test_an_idle_node_wakes_for_each_step_of_a_compaction():
+def test_the_wait_is_limited_only_while_a_compaction_runs():
     store = FakeStore()
     store.started_by(0)
     assert store.reclaimer.wait_ms(10) is None
@@ -241,7 +241,6 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
 
 @pytest.mark.net
 @pytest.mark.thorough
-@pytest.mark.timeout(300)
 @on_each_engine
 def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
     value = os.urandom(MIB)

@@ -217,8 +217,11 @@ def test_snapshot_excludes_the_open_batch_and_later_commits(tmp_path):
         snapshot = store.snapshot()
         store.delete_range(OBJECTS, b"", b"key00500")
         store.commit()
-        store.compact().advance()
+        job = store.compact()
+        while pages(store):
+            job.advance()
         snapshot.save(tmp_path / "copy")
+        finish(job)
         assert len(list(store.scan(OBJECTS))) == 101
     with closing(open_n1(tmp_path / "copy", "auto")) as copy:
         assert (copy.engine, copy.unclean, dict(copy.scan(OBJECTS))) == ("sqlite", True, rows)
@@ -338,6 +341,21 @@ def test_padding_is_freed_after_a_restart_and_in_a_copy(sparse, tmp_path):
     for name in ("n1", "copy"):
         with closing(open_n1(tmp_path / name)) as reopened:
             assert (pages(reopened), dict(reopened.scan(OBJECTS))) == (free, rows)
+
+
+def test_padding_that_a_full_disk_kept_is_freed_by_the_next_compaction(sparse):
+    def execute(statement):
+        error = sqlite3.OperationalError("database or disk is full")
+        error.sqlite_errorcode = sqlite3.SQLITE_FULL
+        raise error
+
+    store, rows = sparse
+    add_padding(store)
+    store._compaction = None
+    compaction.drop_padding(SimpleNamespace(execute=execute))
+    finish(store.compact())
+    assert store.disk_bytes() < 2_200_000
+    assert dict(store.scan(OBJECTS)) == rows
 
 
 def test_salvage_ignores_padding(sparse, tmp_path):

@@ -5,8 +5,8 @@ pages from the end of the file into free ones, which needs no space beyond the w
 
 SQLite searches its whole free list for each page that it removes, which would make the total time
 quadratic. A compaction therefore keeps that list short. It fills the surplus free pages with the
-rows of a padding table, and deletes those rows again as the list drains. New data can still reuse
-the space, and the time is proportional to the amount that is returned.
+rows of a padding table, and deletes those rows again as the list drains. The time is then
+proportional to the amount that is returned. New data reuses the space as the steps release it.
 """
 
 from __future__ import annotations
