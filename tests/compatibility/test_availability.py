@@ -14,7 +14,7 @@ from dynamo.embedded import processes
 from dynamo.integrations.django.cache import DynamoCache
 from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 
@@ -49,7 +49,7 @@ def test_workers_of_0_4_0_and_of_this_release_share_sessions_and_counts(tmp_path
         assert (cache.incr("hits"), Request(kv, key)) == (5, {"new": 1, "old": 4})
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_5)
 def test_old_nodes_fall_back_to_their_own_behaviour(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,12 +6,12 @@ import dynamo
 from dynamo.embedded import processes
 from tests.support.gateway import Api, gateway_for, running
 from tests.support.http_client import fetch
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_5)
 def test_the_gateway_serves_an_earlier_node(release, tmp_path, monkeypatch):
     code = code_of(RELEASES[release], tmp_path)
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))

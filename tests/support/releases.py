@@ -13,9 +13,11 @@ import pytest
 from tests.support import ROOT
 
 # The commits whose programs and data every later release supports.
-RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1", "0.4.0": "7a7088fa"}
+RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1", "0.4.0": "7a7088fa", "0.5.0": "01453690"}
 # The releases without groups, watches, marked plain puts and `touch(key, None)`.
 BEFORE_0_4 = ("0.1.0", "0.3.0")
+# The releases without sites, SQLite, `always_available` and `WrongRing`.
+BEFORE_0_5 = (*BEFORE_0_4, "0.4.0")
 
 
 def unpack(archive: tarfile.TarFile, folder: Path) -> None:

@@ -18,7 +18,7 @@ from dynamo.server import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite.corruption import VERIFIED_BYTES_MAX
 from tests.support.engines import hide_rocksdict
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -101,8 +101,8 @@ def test_salvage_converts_the_only_replica(tmp_path, source):
 
 
 @pytest.mark.rocksdb
-@pytest.mark.parametrize("release", RELEASES)
-def test_earlier_releases_refuse_a_sqlite_directory(tmp_path, release):
+@pytest.mark.parametrize("release", BEFORE_0_5)
+def test_releases_without_sqlite_refuse_its_directory(tmp_path, release):
     with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:
         fill(ring.url)
     config = tmp_path / "ring/n1/node.toml"

@@ -287,7 +287,7 @@ with dynamo.connect(sys.argv[1]) as kv:
 """
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.parametrize("release", releases.BEFORE_0_5)
 def test_clients_of_earlier_releases_report_the_cause(
     site: Site, tmp_path: Path, release: str
 ) -> None:
