@@ -22,6 +22,7 @@ from hashlib import blake2b
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from dynamo.cli.simulator.single_seed import core_lines
 from dynamo.client.protocol.op import Op
@@ -393,6 +394,28 @@ def test_an_acknowledgement_is_checked_against_the_disks() -> None:
     world.hosts["n3"].disk.delete(OBJECTS, ring.storage_key(KEY, CONFIG.partitions))
     world._before_answer("c0", m.PutOk(99, b"", [], [], [], b""))
     assert [violation.number for violation in oracle.violations] == ["I12"]
+
+
+@pytest.mark.parametrize(
+    ("w", "pw", "flags", "expected"),
+    [(m.ALL, 0, m.SLOPPY, []), (m.ALL, 0, 0, ["I12"]), (1, m.ALL, m.SLOPPY, ["I12"])],
+)
+def test_a_hint_counts_only_toward_a_sloppy_w(
+    w: int, pw: int, flags: int, expected: list[str]
+) -> None:
+    cluster = Ring()
+    world, oracle = cluster.world, cluster.world.oracle
+    write = oracle.begin_write(KEY, "v", 0, world.now_ms)
+    op = cluster.put("n1")
+    cluster.run(20)
+    disk, storage_key = world.hosts["n3"].disk, ring.storage_key(KEY, CONFIG.partitions)
+    held = disk.held(storage_key)
+    disk.delete(OBJECTS, storage_key)
+    disk.held = lambda *_: held  # as if the row were a hint
+    request = m.Put(99, 0, KEY, 1, 0, m.BLIND, b"", op.put_id, 0, 0, 0, 0, 0, b"")
+    world.watch_put("c0", write, structs.replace(request, w=w, pw=pw, flags=flags))
+    world._before_answer("c0", m.PutOk(99, b"", [], [], [], b""))
+    assert [violation.number for violation in oracle.violations] == expected
 
 
 # --- Scenarios and fault schedules ----------------------------------------------------------------

@@ -1,13 +1,14 @@
 """Checks each write acknowledgement against the disks before the client receives it (I12).
 
 A put acknowledged at level W, or a write that supersedes it, must be on W disks. A durable put must
-also be synced. A disk that has lost data since the put began is assumed to have held it. A
-degraded put needs one disk.
+also be synced. Hints count only for a sloppy put, and never toward PW. A disk that has lost data
+since the put began is assumed to have held it. A degraded put needs one disk, and still its PW.
 
 W counts in the site of the node that acknowledges the put, and in as many sites as it requested.
 
 A put that counts as overwritten is never stored. It must be a plain put, and its response must
-cover another plain put that was sent after it began and is on those disks instead (I23).
+cover another plain put that was sent after it began and is on those disks instead (I23). The
+options of the overwritten put apply, whatever those of the other were.
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 
+from msgspec.structs import replace
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
-from dynamo.core.base.spaces import IDS
+from dynamo.core.base.spaces import IDS, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
@@ -38,6 +41,7 @@ class AckChecker:
     def __init__(self, world: WorldView) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, dict[str, int]]] = {}
+        self._primary: dict[tuple[str, int], tuple[m.Put, dict[str, int]]] = {}  # those with PW
         self._put_ids: dict[Write, bytes] = {}
         self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
@@ -48,6 +52,9 @@ class AckChecker:
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
         self._puts[client, put.req] = (write, put, self._needed(put, self._world.table))
+        if put.pw:  # checked as a second put, with that W and without fallback nodes
+            primary = replace(put, w=put.pw, flags=put.flags & ~m.SLOPPY)
+            self._primary[client, put.req] = primary, self._needed(primary, self._world.table)
         self._put_ids[write] = put.put_id
         if write.plain:
             self._plain.setdefault(put.key, {})[write] = put, self._world.now_ms
@@ -86,28 +93,47 @@ class AckChecker:
         world, site = self._world, self._world.network.site_of(node)
         write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
+        # With fallback nodes, a coordinator may not learn of a new N.
+        acked = message.acked if put.flags & m.SLOPPY else ()
+        needed = self._needed_now(put, before, node, acked)
+        if needed.get(site) and world.network.sites and not message.overwritten:
+            self.acknowledged.append(Acknowledged(world.now_ms, site, write))
+        if message.degraded:
+            needed = {at: min(w, 1) for at, w in needed.items()}
+        self._check(write, put, stored, site, needed)
+        if put.pw:
+            primary, before = self._primary[client, message.req]
+            self._check(
+                write, primary, stored, site, self._needed_now(primary, before, node, acked)
+            )
+
+    def _needed_now(
+        self, put: m.Put, before: dict[str, int], node: str, acked: Iterable[str]
+    ) -> dict[str, int]:
+        """Return the fewest disks per site that any valid view of the ring requires, possibly 0."""
+        world, site = self._world, self._world.network.site_of(node)
         # "all" is fewer if a replica has left since, and a site may have gained or lost its last.
         views = [before, self._needed(put, world.table)]
-        if put.flags & m.SLOPPY:  # with fallback nodes, a coordinator may not learn of a new N
-            nodes = [world.hosts[name].node for name in message.acked if name in world.hosts]
-            views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
+        nodes = [world.hosts[name].node for name in acked if name in world.hosts]
+        views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         if not any(site in view for view in views) and world.census.forced(node):
             removed = world.hosts[node].node  # it has not heard that its whole site was removed
             if removed is not None:
                 views = [self._needed(put, removed.table, removed.cluster.is_force_removed)]
         sites = dict.fromkeys(at for view in views for at in view)
-        needed = {at: w for at in sites if (w := min(view.get(at, 0) for view in views))}
-        if site in needed and world.network.sites and not message.overwritten:
-            self.acknowledged.append(Acknowledged(world.now_ms, site, write))
-        if message.degraded:
-            needed = dict.fromkeys(needed, 1)
-        disks = {at: self._disks(write, put, stored, at, w) for at, w in needed.items()}
-        if site in needed:
-            world.oracle.on_disks(write, needed[site], disks[site])
-        met = [at for at in sites if at not in needed or len(disks[at]) >= needed[at]]
-        if len(met) < (len(sites) if put.sites == m.ALL else put.sites or site not in sites):
+        return {at: min(view.get(at, 0) for view in views) for at in sites}
+
+    def _check(
+        self, write: Write, put: m.Put, stored: Collection[m.Put], site: str, needed: dict[str, int]
+    ) -> None:
+        """Check that one of the puts `stored` is on the disks that the options of `put` require."""
+        disks = {at: self._disks(write, put, stored, at, w) for at, w in needed.items() if w}
+        if site in disks:
+            self._world.oracle.on_disks(write, needed[site], disks[site])
+        met = [at for at, w in needed.items() if len(disks.get(at, ())) >= w]
+        if len(met) < (len(needed) if put.sites == m.ALL else put.sites or site not in needed):
             text = f"{write} acknowledged with sites={put.sites}, only on {disks}"
-            world.oracle.accuse("I12", write.key, text)
+            self._world.oracle.accuse("I12", write.key, text)
 
     def _disks(
         self, write: Write, put: m.Put, stored: Collection[m.Put], site: str, w: int
@@ -125,6 +151,8 @@ class AckChecker:
         disks: list[str] = []
 
         def has_put(disk: Disk) -> bool:
+            if not put.flags & m.SLOPPY and disk.peek(OBJECTS, storage_key) is None:
+                return False  # it has at most a hint
             return any(self._has(disk, storage_key, each.put_id, durable) for each in stored)
 
         for name in world.network.in_site(site, names):

@@ -5,6 +5,7 @@ modify    read, then write with that context (occasionally an older one)
 blind     write without a context, creating a sibling
 auto      overwrite the current value without reading it
 storm     `auto` on a key that all clients write, but with no other action
+crowd     several such puts at once, as from separate processes
 save      read once, then write repeatedly; other clients' writes must survive
 change    conditional write; retry on the current value if it has changed
 remove    read, then delete with that context
@@ -29,7 +30,7 @@ rewrite, cycle
           modify keys that expire, and write them again after their purge; see `expiry`
 row, range
           write a key of an ordered group, and read a range of it; see `groups`
-guard, discard
+guard, discard, revise
           calls that never degrade; see `undegraded`
 increment, session
           edit a cache integer or a web session; see `edits`
@@ -56,7 +57,7 @@ from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
-from dynamo.sim.clients.undegraded import discard, guard
+from dynamo.sim.clients.undegraded import discard, guard, revise
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import BLANK, KnownState, Lane, PutResult, SimClient, strict
 
@@ -67,6 +68,7 @@ DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 CHANGES_MAX = 6
 STORM_MS = 300  # how long all clients write the same key; only its last writes are checked at rest
+CROWD_PUTS = 6
 PUT_REQUESTS_MAX = 3  # of a plain put in a ring without faults
 SCANNED_PARTITIONS_MAX = (
     64  # a scan queries every replica of every partition; more would swamp the rest
@@ -128,6 +130,17 @@ def storm(client: SimClient) -> Lane:
     ):
         text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
         client.oracle.accuse("I23", write.key, text)
+
+
+def crowd(client: SimClient) -> Lane:
+    key = full(f"crowd{client.world.now_ms // STORM_MS}")
+
+    def overwrite() -> Lane:
+        yield from client.replace(key, queued=False)
+
+    for _ in range(CROWD_PUTS - 1):
+        client.fork(overwrite(), client.rng.randrange(3))
+    yield from overwrite()
 
 
 def save(client: SimClient) -> Lane:
@@ -378,6 +391,8 @@ ACTIONS: dict[str, Action] = {
     "row": write_row,
     "range": read_range,
     "storm": storm,
+    "crowd": crowd,
+    "revise": revise,
     "amend": lambda client: add_by_modify(client, shared(client)),
     "guard": lambda client: guard(client, shared(client)),
     "discard": discard,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -72,6 +72,28 @@ class ClientProfile:
     always_available: bool = False
     site: str = ""  # "" uses the oldest site
     spanning: float = 0.0  # share of puts and gets with `sites` 2 or "all"
+    varied: float = 0.0  # share of calls that change one or two options, see `vary`
+
+
+def vary(rng: random.Random, profile: ClientProfile, has_sites: bool) -> ClientProfile:
+    """Return the profile of a call with options of its own.
+
+    Most options stay the same, so that concurrent calls often differ in exactly one.
+    """
+    levels = profile.levels
+    changes: list[dict[str, Any]] = [
+        {"levels": levels._replace(w=rng.choice((1, m.QUORUM, m.ALL)))},
+        {"levels": levels._replace(pw=rng.choice((1, m.QUORUM, m.ALL)))},
+        {"durable": 0.0 if profile.durable else 1.0},
+        {"mortal": 1.0},
+        {"sloppy": not profile.sloppy},
+        {"always_available": not profile.always_available},
+    ]
+    if has_sites:
+        changes += [{"levels": levels._replace(sites=sites)} for sites in (2, m.ALL)]
+    for change in rng.sample(changes, rng.choice((1, 1, 2))):
+        profile = replace(profile, **change)
+    return profile
 
 
 # Puts and gets per second from all clients of a default seed. It is slightly above the target of

@@ -231,5 +231,6 @@ def clear(client: SimClient, bucket: bytes = BUCKET) -> Lane:
         client.world.mark("delete_all completed")
     for key in keys:
         first, *later = client.oracle.writes_of(key)
-        if first.strict and not any(w.past & first.bit and w.status != FAIL for w in later):
+        is_due = first.strict and not first.mortal
+        if is_due and not any(w.past & first.bit and w.status != FAIL for w in later):
             call.accuse(key, f"completed without deleting {first}")

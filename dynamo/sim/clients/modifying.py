@@ -35,8 +35,13 @@ class SimulatedBucket:
     """
 
     def __init__(self, client: SimClient, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
-        habit = client.habit
+        habit = client.call_profile()
+        levels = habit.levels if habit.varied and kind is SimulatedCalls else OWN_LEVELS
         options = Options(
+            w=levels.w,
+            pw=levels.pw,
+            sites=levels.sites,
+            durable=bool(habit.varied) and habit.durable == 1,
             sloppy=habit.sloppy,
             timeout_ms=habit.timeout_ms,
             tries=habit.tries,

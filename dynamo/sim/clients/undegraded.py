@@ -2,9 +2,13 @@
 
 guard    `add`, `if_match=`, `setdefault` or `pop`, at the ring's default levels
 discard  `modify` with `merge.newest` or in a last-write-wins bucket
+revise   `modify` a shared record with a built-in merge that would discard it in favour of a value
+         built from the default
 """
 
 from __future__ import annotations
+
+from typing import Any
 
 from dynamo.client import merge
 from dynamo.client.calls import conditional, writing
@@ -17,6 +21,27 @@ from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.conditions import Call
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify
 from dynamo.sim.clients.workload import CODEC, Lane, SimClient
+
+RECORDS = 16
+FIELD = "elements"
+DISCARDING_MERGES: tuple[merge.Merge, ...] = (
+    merge.greatest(lambda record: record[FIELD][:1]),
+    merge.longest,
+    merge.intersection,
+    merge.newest,
+    merge.by_field({FIELD: merge.longest}),
+    merge.by_field({}, others=merge.newest),
+)
+
+
+class RecordBucket(SimulatedBucket):
+    """A bucket whose values are dicts, which every built-in merge accepts."""
+
+    def encode(self, key: Any, value: Any) -> bytes:
+        return super().encode(key, value[FIELD][:1] if value else [])
+
+    def decode(self, key: Any, payload: bytes) -> Any:
+        return {FIELD: super().decode(key, payload)}
 
 
 def guard(client: SimClient, key: bytes) -> Lane:
@@ -51,6 +76,15 @@ def discard(client: SimClient) -> Lane:
     yield from add_by_modify(client, key, view)
     if bucket != lww.BUCKET or not checker.excuses(began_ms):
         _check(client, key, view, "modify")
+
+
+def revise(client: SimClient) -> Lane:
+    """Modify a record that other clients also write, with the merge of its bucket."""
+    view, number = RecordBucket(client), client.rng.randrange(RECORDS)
+    view.calls.merge = DISCARDING_MERGES[number % len(DISCARDING_MERGES)]
+    key = ring.full_key(b"records", b"%d" % number)
+    yield from add_by_modify(client, key, view)
+    _check(client, key, view, "modify")
 
 
 def _check(client: SimClient, key: bytes, view: SimulatedBucket, verb: str) -> None:

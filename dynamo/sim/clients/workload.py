@@ -33,7 +33,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.history import FAIL, INFO, OK, Write, bits_of
 from dynamo.sim.checkers.history import Seen as Bits
 from dynamo.sim.clients.caller import Caller, Ended
-from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict
+from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict, vary
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
@@ -107,7 +107,6 @@ class SimClient(Caller):
     ) -> None:
         super().__init__(name, world, rng, profile.via, profile.site)
         self.habit = profile
-        self._availability = m.ALWAYS_AVAILABLE if profile.always_available else 0
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
         self.oracle = world.oracle
         self.last = ""  # loner: its last write, if that was acknowledged
@@ -126,6 +125,7 @@ class SimClient(Caller):
         self.limits = list(accumulate(profile.weights.values()))
         self.pace = LoadPacer(0, [profile.pace_ms or 1])
         self._busy = 0  # running lanes
+        self._forks: dict[Lane, None] = {}  # additional lanes, which end with their action
         self._more = 0  # actions still to start in the current group (see `ClientProfile.together`)
         self._next: Callable[[SimClient], Lane] | None = None
         self._due: list[tuple[int, Lane | None]] = []  # sleeping lanes; None: one between actions
@@ -177,6 +177,11 @@ class SimClient(Caller):
         for lane in due:
             self._resume(lane)
 
+    def fork(self, lane: Lane, delay_ms: int) -> None:
+        """Run part of an action concurrently with the rest."""
+        self._forks[lane] = None
+        self._sleep(self.world.now_ms + delay_ms, lane)
+
     def _sleep(self, until_ms: int, lane: Lane | None) -> None:
         self._due.append((until_ms, lane))
         if until_ms < self._due_ms:
@@ -194,7 +199,9 @@ class SimClient(Caller):
         wanted = next(lane, None)
         if self.gone:
             return  # this lane ended the client
-        if wanted is None:
+        if wanted is None and lane in self._forks:
+            del self._forks[lane]
+        elif wanted is None:
             self._busy -= 1
             if not self.habit.pace_ms:
                 self._wait(self.habit.think_ms)
@@ -256,6 +263,7 @@ class SimClient(Caller):
         oracle.begin(number, op, op.deadline_ms)
         if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
             write.scope = self.scope(op.params.sites)
+            write.frail |= self.level(op.params.w, self.world.config.w) < self._default_w
 
         def end(op: Op) -> None:
             oracle.end(number, self.world.now_ms)
@@ -333,16 +341,29 @@ class SimClient(Caller):
         """
         return min(self.world.census.n_max, len(self.world.hosts))
 
+    @property
+    def _default_w(self) -> int:
+        return self.level(0, self.world.config.w)
+
+    def call_profile(self) -> ClientProfile:
+        """Return the options of the next call, which usually are the client's own."""
+        profile = self.habit
+        if profile.varied and not profile.loner and self.rng.random() < profile.varied:
+            self.world.mark("call with its own options")
+            return vary(self.rng, profile, self.oracle.site_count > 1)
+        return profile
+
     def spanning(self, levels: Levels) -> Levels:
         """Return these levels, which sometimes require other sites too."""
         if self.habit.spanning and self.rng.random() < self.habit.spanning:
             return levels._replace(sites=self.rng.choice((2, m.ALL)))
         return levels
 
-    def levels(self) -> Levels:
+    def levels(self, profile: ClientProfile | None = None) -> Levels:
         """Return the consistency levels for the next operation."""
-        if not self.habit.mixed:
-            return self.spanning(self.habit.levels)
+        profile = profile or self.habit
+        if not profile.mixed:
+            return self.spanning(profile.levels)
         some = (0, 1, min(self.world.config.n, self.copies), m.QUORUM, m.ALL)
         choose = self.rng.choice
         return self.spanning(
@@ -360,11 +381,12 @@ class SimClient(Caller):
         self, key: bytes, levels: Levels | None = None
     ) -> Generator[list[Op], None, KnownState | None]:
         """Read a key and return the result, or None if there was no response."""
-        levels = self.levels() if levels is None else levels
-        flags = m.SLOPPY if self.habit.sloppy else 0
+        profile = self.call_profile()
+        levels = self.levels(profile) if levels is None else levels
+        flags = m.SLOPPY if profile.sloppy else 0
         if self.rng.random() < 0.1:
             flags |= m.REPAIR_FIRST
-        return (yield from self.look(self.reading(key, levels, flags), levels))
+        return (yield from self.look(self.reading(key, levels, flags, profile), levels))
 
     def look(self, op: Op, levels: Levels) -> Generator[list[Op], None, KnownState | None]:
         """Execute a get and check its result."""
@@ -372,13 +394,16 @@ class SimClient(Caller):
         yield [op]
         return self._on_read(op, levels, before)
 
-    def reading(self, key: bytes, levels: Levels, flags: int) -> Op:
+    def reading(
+        self, key: bytes, levels: Levels, flags: int, profile: ClientProfile | None = None
+    ) -> Op:
         """Build a get operation."""
+        flags |= m.ALWAYS_AVAILABLE if (profile or self.habit).always_available else 0
         return Op(
             m.Get,
             key,
             self.world.now_ms + self.habit.timeout_ms,
-            GetParams(levels.r, levels.pr, flags | self._availability, levels.sites),
+            GetParams(levels.r, levels.pr, flags, levels.sites),
             tries=self.habit.tries,
             pin=self._pin(),
         )
@@ -491,12 +516,17 @@ class SimClient(Caller):
         yield [op]
         return self.on_written(op, write, strict)
 
-    def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, PutResult]:
-        """Overwrite the current value, as `kv.put` does without a prior read."""
+    def replace(
+        self, key: bytes, delete: bool = False, queued: bool = True
+    ) -> Generator[list[Op], None, PutResult]:
+        """Overwrite the current value, as `kv.put` does without a prior read.
+
+        Unless it is `queued`, it races with this client's other puts like a separate process.
+        """
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
         op.params = op.params.with_flags(m.RESERVE if delete else m.RESERVE | m.PLAIN)
         write.plain = True
-        op.ticket = QueueTicket()
+        op.ticket = QueueTicket() if queued else None
         self._begun_over[write.uid] = op.context
         seen = write.past
         rounds = overwrite(op, lambda *_: b"" if delete else None)
@@ -540,19 +570,16 @@ class SimClient(Caller):
 
         An `update` has no payload yet, and what it covers is unknown.
         """
-        profile, world, draw = self.habit, self.world, self.rng.random
-        levels = self.levels() if levels is None else levels
+        profile, world, draw = self.call_profile(), self.world, self.rng.random
+        levels = self.levels(profile) if levels is None else levels
         uid = self.new_uid()
         context, seen = (known.context, known.seen) if known is not None else (b"", 0)
         past = None if update else seen
         write = self.oracle.begin_write(key, uid, past, world.now_ms, delete)
         if not update:
             write.payload = b"" if delete else CODEC + uid.encode() + self._body(body)
-        copies = self.copies
-        own_w = world.config.w or quorum(copies)
-        write.frail = self.level(levels.w, world.config.w) < min(own_w, copies)
         flags = (m.SLOPPY if profile.sloppy else 0) | (m.DELETE if delete else 0)
-        flags |= self._availability
+        flags |= m.ALWAYS_AVAILABLE if profile.always_available else 0
         if profile.durable and draw() < profile.durable:
             flags |= m.DURABLE
         ttl_ms = 0
@@ -575,10 +602,8 @@ class SimClient(Caller):
             pin=self._pin(),
         )
         op.waiter = uid
-        strict = levels.pw != 0 and self.level(levels.pw, own_w) >= max(
-            quorum(copies), min(own_w, copies)
-        )
-        return op, write, strict
+        enough = max(quorum(self.copies), self._default_w)
+        return op, write, levels.pw != 0 and self.level(levels.pw, 0) >= enough
 
     def _body(self, body: bytes | None) -> bytes:
         if body is not None:
