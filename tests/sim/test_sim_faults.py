@@ -35,8 +35,9 @@ from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
+from dynamo.sim.runs.environment import EXTREMES
 from dynamo.sim.runs.liveness import LivenessPhase
-from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
+from dynamo.sim.runs.profiles import PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.timeline_text import fault_in_words
 from dynamo.storage.contract import StoreFailed

@@ -69,8 +69,8 @@ PROFILE = click.option(
     default="default",
     metavar="NAME",
     show_default=True,
-    help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
-    "conditions, groups, expiry, wan, available, hot, replicas, scatter or sites.",
+    help="Scenario profile: swarm, default, short, calm, membership, deletes, turnover, clones, "
+    "returns, conditions, groups, expiry, wan, available, hot, replicas, scatter or sites.",
 )
 PLANT = click.option(
     "--bug",

@@ -26,7 +26,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
@@ -38,34 +37,14 @@ from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import CUTS, KINDS, LINKS, LOSSES, SPLITS
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import ring_changes, site_changes
+from dynamo.sim.runs.environment import LAGGING, broken, extreme, network
 from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.swarm import choose, generate
 
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
 BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
-BROKEN = ("dead", "paused", "deaf", "mute", "flapping")  # ways in which a host may stay broken
 DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))
-LAGGING = (("copies lost", 0.3), ("repair lost", 0.7))  # forced, so that replicas often differ
-
-# Extreme but valid settings: tables of one entry, batches of one row, timeouts of 1 ms.
-EXTREMES: dict[str, tuple[int, ...]] = {
-    "pending_ops_max": (2, 8),
-    "pending_bytes_max": (1, 64),
-    "siblings_max": (1, 2),
-    "hint_bytes_max": (1, 300),
-    "hint_window_ms": (1, 500),
-    "hint_batch": (1,),
-    "hint_batch_bytes": (1,),
-    "exchange_rows": (1,),
-    "exchange_arcs": (1, 64),
-    "exchange_ms": (60,),
-    "replica_timeout_ms": (12, 300),  # above the round trip, or the ring could not respond
-    "hedge_ms_max": (1, 200),
-    "background_timeout_ms": (20,),
-    "timeout_ms_max": (200,),
-    "partitions": (1, 2, 256),
-    "ids_max": (1, 8),
-}
 
 
 def short(seed: int) -> Draw:
@@ -192,6 +171,7 @@ def deletes(seed: int) -> Draw:
     return replace(
         scenario,
         config=config,
+        buries=True,
         load_ms=rng.choice((5_000, 8_000, 12_000)),
         every_ms=rng.choice((200, 500, 1_000, 2_000)),
         longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(scenario)),
@@ -207,6 +187,7 @@ def turnover(seed: int) -> Draw:
     return replace(
         scenario,
         profile="turnover",
+        buries=True,
         config=_short_deadlines(rng, scenario.config),
         forced=force.draw_chances(rng, force.OF_TREES, 0.5),
         habits=tuple(client and _deleting(rng, client) for client in scenario.habits),
@@ -272,6 +253,7 @@ def expiry(seed: int) -> Draw:
     return replace(
         scenario,
         profile="expiry",
+        buries=True,
         config=replace(
             _short_deadlines(rng, scenario.config), timeout_ms_max=rng.choice((150, 300))
         ),
@@ -346,6 +328,7 @@ def wan(seed: int) -> Draw:
     return replace(
         scenario,
         profile="wan",
+        checks_handoff=True,
         nodes=rng.choice((3, 3, 4, 5)),  # three nodes have no fallback node
         config=config,
         weather=NetworkConditions(
@@ -567,7 +550,13 @@ def sites(seed: int) -> Draw:
     )
 
 
+def swarm(seed: int) -> Draw:
+    """Any combination of features."""
+    return generate(seed, choose(seed), "swarm")
+
+
 PROFILES: dict[str, Callable[[int], Draw]] = {
+    "swarm": swarm,
     "default": default,
     "short": short,
     "calm": calm,
@@ -611,7 +600,7 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     n = rng.choice((*(3,) * (10 if long else 6), 1, 2, 4, 5))
     config = _config(rng, nodes, n, long)
     durability = "interval" if rng.random() < 0.25 else "fsync"
-    weather, kinds = _network(rng), _kinds(seed, rng, config, nodes, durability)
+    weather, kinds = network(rng), _kinds(seed, rng, config, nodes, durability)
     singly = rng.random() < 0.15
     if singly:
         # Duplicates from retries are violations here, and are not excused.
@@ -626,7 +615,7 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
         forced += force.draw_chances(trees, force.OF_TREES, 0.5)
     exact = rng.random() < 0.5  # no auto puts
     if not singly and profile != "calm" and rng.random() < 0.4:
-        config = _extreme(rng, config)
+        config = extreme(rng, config)
     return Draw(
         seed=seed,
         nodes=nodes,
@@ -650,27 +639,8 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
         interval_ms=rng.choice((50, 300, 1_000)) if durability == "interval" else 0,
         drift=tuple(rng.randrange(-100, 101) for _ in names) if rng.random() < 0.4 else (),
         forced=forced,
-        broken=_broken(rng, names) if rng.random() < 0.6 else (),
+        broken=broken(rng, names) if rng.random() < 0.6 else (),
     )
-
-
-def _broken(rng: random.Random, names: list[str]) -> tuple[tuple[str, str], ...]:
-    if len(names) < 3:
-        return ()
-    chosen = rng.sample(names, rng.randrange(1, len(names)))
-    return tuple((name, rng.choice(BROKEN)) for name in chosen)
-
-
-def _extreme(rng: random.Random, config: Config) -> Config:
-    """Set one to three settings to extreme values.
-
-    D5 depends on `ids_max`. A put whose id was forgotten may get a second dot, and become a sibling
-    of its replacement. The oracle counts that as a retry sibling, like a duplicate that reappears.
-    """
-    names = list(EXTREMES)
-    chosen = rng.sample(names, rng.randrange(1, 4))
-    changes: dict[str, Any] = {name: rng.choice(EXTREMES[name]) for name in chosen}
-    return replace(config, **changes)
 
 
 def _config(rng: random.Random, nodes: int, n: int, long: bool) -> Config:
@@ -696,21 +666,6 @@ def _config(rng: random.Random, nodes: int, n: int, long: bool) -> Config:
         exchange_rows=rng.choice((4, 8, 64, 256) if long else (1, 2, 8, 256)),
         exchange_arcs=rng.choice((1, 4)),
         gossip_ms=rng.choice((1_000, 3_000)) if long else 1_000,
-    )
-
-
-def _network(rng: random.Random) -> NetworkConditions:
-    if rng.random() < 0.2:
-        return NetworkConditions()
-    return NetworkConditions(
-        delay_ms=rng.choice((0, 1, 1, 2)),
-        jitter_ms=rng.choice((0, 1, 3, 10)),
-        loss=rng.choice((0.0, 0.0, 0.01, 0.05, 0.15)),
-        double=rng.choice((0.0, 0.0, 0.02, 0.1)),
-        straggle=rng.choice((0.0, 0.0, 0.01, 0.05)),
-        straggle_ms=rng.choice((50, 300, 2_000)),
-        replay=rng.choice((0.0, 0.0, 0.0, 0.02, 0.1)),
-        shape=rng.choice(("even", "even", "fixed", "tail")),
     )
 
 

@@ -34,6 +34,7 @@ from dynamo.sim.runs.simulation import Draw
 
 CLEAN = "clean"
 COLUMNS = 100
+PURGING_PROFILES = ("deletes", "turnover", "groups", "expiry")
 
 
 class RegressionFileError(ValueError):
@@ -71,6 +72,9 @@ def from_plain(given: object) -> Draw:
         config = given.get("config")
         if isinstance(config, Mapping):
             _nothing_unknown("draw.config", config, Config)
+        # In the files of 0.5.0 and earlier, the profile's name implies these fields.
+        name = given.get("profile")
+        given = {"buries": name in PURGING_PROFILES, "checks_handoff": name == "wan", **given}
     try:
         return msgspec.convert(given, Draw)
     except msgspec.ValidationError as error:

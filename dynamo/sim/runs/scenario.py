@@ -6,6 +6,8 @@ again.
 
 from __future__ import annotations
 
+import random
+from collections.abc import Callable
 from dataclasses import dataclass, fields
 from typing import Any
 
@@ -37,7 +39,7 @@ class Draw:
     notice_lost: bool
     work_ms: int
     singly: bool  # one process down at a time, on a reliable network
-    profile: str = "default"
+    profile: str = "default"  # only for reports
     # Explicit faults that replace those from `kinds`. `at_ms` counts from the first operation.
     faults: tuple[Fault, ...] | None = None
     durability: str = "fsync"
@@ -54,10 +56,17 @@ class Draw:
     # The site of each node. The first site founds the ring, and the others join before the load.
     sites: tuple[str, ...] = ()
     site_delay_ms: int = 0  # one way
+    buries: bool = False  # all tombstones must be purged at rest, which needs short deadlines
+    checks_handoff: bool = False  # a healthy ring under load must have no hints
+    features: tuple[str, ...] = ()  # the features that were drawn; only for reports
 
     @property
     def names(self) -> list[str]:
         return [f"n{i + 1}" for i in range(self.nodes)]
+
+    def names_in(self, site: str) -> list[str]:
+        """Return the initial nodes of a site, or of the whole ring for ""."""
+        return [name for i, name in enumerate(self.names) if not site or self.sites[i] == site]
 
     @property
     def copies(self) -> int:
@@ -80,11 +89,6 @@ class Draw:
         """Whether no fault, network problem or ring change is injected into a single site."""
         faults = self.kinds or self.faults or self.forced or self.broken or self.steps
         return not (faults or self.sites) and self.weather == NetworkConditions()
-
-    @property
-    def buries(self) -> bool:
-        """Whether all tombstones must be purged at rest. Long deadlines would make that slow."""
-        return self.profile in ("deletes", "turnover", "groups", "expiry")
 
     @property
     def rest_ms(self) -> int:
@@ -111,6 +115,8 @@ class Draw:
             f"  settings {_non_defaults(self.config)}",
             f"  network {_non_defaults(self.weather)}",
         ]
+        if self.features:
+            lines.append(f"  features {', '.join(self.features)}")
         if any(self.drift):
             lines.append(f"  clock drift {self.drift} ppm")
         if self.sites:
@@ -136,6 +142,10 @@ class Draw:
         lines = [f"  {_describe_fault(fault)}" for fault in self.faults[:FAULTS_LISTED]]
         more = len(self.faults) - FAULTS_LISTED
         return [*lines, f"  and {more} more faults"] if more > 0 else lines or ["  no faults"]
+
+
+# Adds one feature to a scenario, using that feature's own generator.
+Change = Callable[[Draw, random.Random], Draw]
 
 
 def _describe_fault(fault: Fault) -> str:

@@ -68,7 +68,7 @@ class Shrinker:
     def steps(self) -> Steps:
         """Yield candidates, most promising first, until a whole round makes no progress."""
         self._seen[_key(self.best)] = None
-        yield from self._try(replace(self.best, faults=faults_of(self.best)))
+        yield from self._try(replace(self.best, faults=faults_of(self.best), features=()))
         passes: dict[str, Callable[[], Steps]] = {
             "time": self._time,
             "clients": self._clients,
@@ -303,7 +303,10 @@ class Shrinker:
 
 
 def _unpinned(names: list[str], client: ClientProfile) -> ClientProfile:
-    return client if client.pinned in names else replace(client, pinned="")
+    gone: dict[str, Any] = {
+        field: "" for field in ("pinned", "via") if getattr(client, field) not in names
+    }
+    return replace(client, **gone)
 
 
 def _narrowed(keys: int, client: ClientProfile) -> ClientProfile:

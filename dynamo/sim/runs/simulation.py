@@ -35,6 +35,7 @@ from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import final_checks
+from dynamo.sim.runs.evidence import EvidenceRecorder
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.memoize import Memoized
 from dynamo.sim.runs.profiles import draw
@@ -156,7 +157,8 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
     world.buries, world.faultless = scenario.buries, scenario.faultless
     counts = [step.weight for step in scenario.steps if step.verb == "replicas"]
     world.census.n_max = max([scenario.config.n, *counts])
-    if scenario.profile == "wan":
+    world.judges = [*world.judges, EvidenceRecorder(world)]
+    if scenario.checks_handoff:
         world.judges = [*world.judges, HandoffChecker(world)]
     if scenario.sites:
         world.judges = [*world.judges, LagChecker(world)]

@@ -1,0 +1,165 @@
+"""The features that a swarm seed turns on or off, and the pairs that cannot be combined.
+
+A feature is anything that a scenario may have or lack: a property of the ring, a kind of client
+action, a call option, an operator action or a class of faults. Features are applied in the order
+of this table, so each may depend on those above it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import combinations
+from typing import NamedTuple
+
+from dynamo.sim.failures.faults import CLOCKS, CUTS
+from dynamo.sim.runs import environment as env
+from dynamo.sim.runs import operator_steps as steps
+from dynamo.sim.runs import workloads
+from dynamo.sim.runs.environment import option
+from dynamo.sim.runs.scenario import Change
+from dynamo.sim.runs.workloads import actions, call_option
+
+Pair = tuple[str, str]
+
+
+class Feature(NamedTuple):
+    """`changes` add the feature to a scenario, with probability `chance` if `needs` is on.
+
+    A run has exercised it if it counted one of the `evidence` marks. A feature without any is in
+    effect throughout the run.
+    """
+
+    changes: tuple[Change, ...]
+    evidence: tuple[str, ...]
+    chance: float
+    needs: str
+
+
+def _feature(
+    *changes: Change, seen: str | tuple[str, ...] = (), chance: float = 0.3, needs: str = ""
+) -> Feature:
+    return Feature(changes, (seen,) if isinstance(seen, str) else seen, chance, needs)
+
+
+def _faults(*kinds: str, chance: float = 0.35, needs: str = "") -> Feature:
+    evidence = tuple(f"fault {kind}" for kind in kinds)
+    return Feature((env.faults(*kinds),), evidence, chance, needs)
+
+
+def _committed(*verbs: str) -> tuple[str, ...]:
+    return tuple(f"committed: {verb}" for verb in verbs)
+
+
+RING = {
+    "replication factor": _feature(env.replication_factor, chance=0.25),
+    "sites": _feature(env.sites, chance=0.45),
+    "quorums": _feature(env.quorums, chance=0.25),
+    "zones": _feature(option(zones=(("a", "b"), ("a", "b", "c")))),
+    "interval durability": _feature(env.interval_durability),
+    "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
+}
+ACTIONS = {
+    "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),
+    "plain puts": _feature(actions(auto=15, save=4, repeat=4), seen="op auto"),
+    "deletes": _feature(actions(remove=10, churn=8), seen="deleted", chance=0.4),
+    "purges": _feature(
+        env.short_deadlines, actions(exhume=8, churn=8), seen="rows collected", chance=0.4
+    ),
+    "default ttl": _feature(actions(rewrite=8), seen="op rewrite"),
+    "groups": _feature(actions(row=15, range=8), seen="range completed"),
+    "watches": _feature(actions(row=15), option(watchers=(2, 3)), seen="watch delivered a state"),
+    "last write wins": _feature(actions(last=15, discard=4, clear_newest=1), seen="op last"),
+    "crdts": _feature(actions(count=8, tag=8, fill=5), seen=("op count", "op tag", "op fill")),
+    "conditions": _feature(actions(race=4, guard=8, change=5), seen=("op race", "op guard")),
+    "delete_all": _feature(actions(clear=3), seen="delete_all completed"),
+    "scans": _feature(actions(scan=3, inspect=1), seen="scan completed"),
+    "modify": _feature(actions(extend=10, amend=8), seen="set modified"),
+    "edits": _feature(actions(increment=10, session=10), seen=("op increment", "op session")),
+    "old contexts": _feature(
+        actions(borrow=8),
+        call_option(stale=(0.1, 0.3)),
+        seen=("stale context used", "context of another client used"),
+    ),
+    "ttl": _feature(actions(cycle=2), seen="op cycle"),
+    "hot keys": _feature(
+        workloads.hot_keys, seen=("put overwritten", "put overwritten in its client"), chance=0.35
+    ),
+}
+CALL_OPTIONS = {
+    "always_available": _feature(
+        call_option(always_available=(True,)), seen="put with always_available", chance=0.45
+    ),
+    "strict quorums": _feature(workloads.strict_quorums, actions(chain=4), seen="put with pw"),
+    "per-call levels": _feature(call_option(mixed=(True,)), seen="put with w"),
+    "sloppy off": _feature(call_option(sloppy=(False,)), seen="put with sloppy off"),
+    "durable": _feature(call_option(durable=(0.3, 1.0)), seen="put with durable"),
+    "per-call ttl": _feature(call_option(mortal=(0.1, 0.3)), seen="put with ttl"),
+    "per-call sites": _feature(
+        call_option(spanning=(0.1, 0.3)), seen="put with sites", chance=0.6, needs="sites"
+    ),
+    "chosen nodes": _feature(workloads.chosen_nodes, seen="put with a chosen node"),
+    "large values": _feature(call_option(large=(0.05, 0.1)), seen="large value put", chance=0.25),
+    "only writer": _feature(workloads.only_writer),
+}
+SETTINGS = {
+    "extreme settings": _feature(env.extreme_settings, chance=0.25),
+    "slow links": _feature(env.slow_links, chance=0.25),
+}
+OPERATIONS = {
+    "returning node": _feature(steps.departure("expel"), seen=_committed("expel")),
+    "join": _feature(steps.join, seen=_committed("join")),
+    "leave": _feature(steps.departure("leave"), seen=_committed("leave")),
+    "lost node": _feature(
+        steps.departure("remove", "replace"), seen=_committed("remove", "replace")
+    ),
+    "replace": _feature(steps.departure("relieve"), seen=_committed("relieve")),
+    "reweight": _feature(steps.on_node("reweight"), seen=_committed("reweight")),
+    "replicas": _feature(steps.setting("replicas", *steps.COUNTS), seen=_committed("replicas")),
+    "scatter width": _feature(
+        steps.setting("scatter-width", 0, 2, 3, 4, 4), seen=_committed("scatter-width")
+    ),
+    "site added": _feature(steps.add_site, seen="site added", chance=0.4, needs="sites"),
+    "site retired": _feature(steps.retire_site, seen="site retired", chance=0.4, needs="sites"),
+    "site destroyed": _feature(
+        steps.on_site("destroy"), seen=_committed("destroy"), chance=0.4, needs="sites"
+    ),
+    "site wiped": _feature(steps.on_site("wipe"), seen="site wiped", chance=0.4, needs="sites"),
+    "abort": _feature(steps.abort, seen=_committed("abort")),
+}
+FAULTS = {
+    "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
+    "pauses": _faults("pause", "freeze", "slow", "swizzle"),
+    "network partitions": _faults(*CUTS, chance=0.5),
+    "site partitions": _faults("site", chance=0.6, needs="sites"),
+    "disk loss": _faults("wipe", "torn", "power", "relapse"),
+    "corruption": _faults("forget", "rot", "block"),
+    "disk errors": _faults("unreadable", "fsync", "full"),
+    "clock jumps": _faults(*CLOCKS),
+    "clones": _faults("clone"),
+    "clock drift": _feature(env.clock_drift),
+    "unreliable network": _feature(env.unreliable_network),
+    "forced branches": _feature(env.forced_branches),
+    "client crashes": _feature(
+        actions(quit=1), call_option(hasty=(0.05,)), seen=("client died", "given up by its client")
+    ),
+    "broken hosts": _feature(
+        env.broken_hosts, seen=tuple(f"broken for ever: {how}" for how in env.BROKEN)
+    ),
+}
+FEATURES = RING | ACTIONS | CALL_OPTIONS | SETTINGS | OPERATIONS | FAULTS
+
+# Pairs that no seed combines, in the order of `FEATURES`, each with the reason.
+ILLEGAL: dict[Pair, str] = {}
+
+
+def exercised(drawn: Iterable[str], marks: Mapping[str, int]) -> list[str]:
+    """Return those of a scenario's features that took effect in a run with these marks."""
+    return [
+        name
+        for name in drawn
+        if not FEATURES[name].evidence or any(map(marks.get, FEATURES[name].evidence))
+    ]
+
+
+def legal_pairs() -> list[Pair]:
+    return [pair for pair in combinations(FEATURES, 2) if pair not in ILLEGAL]

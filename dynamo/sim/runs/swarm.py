@@ -1,0 +1,97 @@
+"""Generates a scenario by turning each feature on or off at random (swarm testing).
+
+Every feature has its own generator, derived from the seed and its name. Adding a feature therefore
+changes only the seeds in which it is on, and leaves their other choices as they were.
+
+Source: Groce and others, "Swarm Testing" (ISSTA 2012).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import replace
+
+from dynamo.core.base.config import Config
+from dynamo.sim.hardware.network import NetworkConditions
+from dynamo.sim.runs import workloads
+from dynamo.sim.runs.features import FAULTS, FEATURES, ILLEGAL, OPERATIONS, RING
+from dynamo.sim.runs.scenario import Draw
+
+LOAD_MS = 4_000
+# The share of seeds in which a whole group is off. Some checks need a stable or a healthy ring,
+# which so many independent choices would almost never produce.
+GROUPS_OFF = {"operations": (OPERATIONS, 0.25), "faults": (FAULTS, 0.15)}
+
+
+def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, ...]:
+    """Return the features of a seed. With `chances`, only those listed there can be on."""
+
+    def roll(name: str) -> float:
+        return random.Random(f"{seed}/has/{name}").random()
+
+    if chances is None:
+        off = [x for name, (xs, share) in GROUPS_OFF.items() if roll(name) < share for x in xs]
+        chances = {name: x.chance for name, x in FEATURES.items() if name not in off}
+    chosen: list[str] = []
+    for name, feature in FEATURES.items():
+        if roll(name) < chances.get(name, 0) and feature.needs in ("", *chosen):
+            chosen.append(name)
+    for pair in ILLEGAL:
+        if all(name in chosen for name in pair):
+            chosen.remove(random.Random(f"{seed}/{pair}").choice(pair))
+    return tuple(chosen)
+
+
+def generate(seed: int, features: tuple[str, ...], profile: str) -> Draw:
+    """Return the scenario of a seed with these features."""
+    scenario = _plain(seed, random.Random(f"{seed}/ring"))
+    scenario = _apply(scenario, [name for name in features if name in RING])
+    scenario = workloads.clients(scenario, random.Random(f"{seed}/clients"))
+    scenario = _apply(scenario, [name for name in features if name not in RING])
+    # Each class of fault keeps its own rate, up to a limit.
+    every_ms = max(200, 2 * scenario.every_ms // max(2, len(scenario.kinds)))
+    return replace(scenario, every_ms=every_ms, features=features, profile=profile)
+
+
+def _apply(scenario: Draw, names: list[str]) -> Draw:
+    for name in names:
+        rng = random.Random(f"{scenario.seed}/feature/{name}")
+        for change in FEATURES[name].changes:
+            scenario = change(scenario, rng)
+    return scenario
+
+
+def _plain(seed: int, rng: random.Random) -> Draw:
+    """Return a healthy ring without clients, whose timeouts suit a run of a few seconds."""
+    config = Config(
+        partitions=rng.choice((2, 4, 4, 8)),
+        timeout_ms_max=1_000,
+        replica_timeout_ms=rng.choice((20, 50, 150)),
+        hedge_ms_max=rng.choice((10, 30)),
+        background_timeout_ms=rng.choice((100, 400)),
+        probe_ms=rng.choice((200, 500)),
+        probe_timeout_ms=100,
+        suspicion_ms=rng.choice((200, 400)),
+        gossip_ms=rng.choice((200, 500)),
+        hint_batch=rng.choice((2, 64)),
+        exchange_ms=rng.choice((500, 1_500)),
+        exchange_rows=rng.choice((8, 256)),
+        transfer_arcs=rng.choice((1, 4, 8)),
+    )
+    return Draw(
+        seed=seed,
+        nodes=rng.choice((3, 4, 4, 5, 5, 6)),
+        config=config,
+        weather=NetworkConditions(),
+        kinds=(),
+        every_ms=rng.choice((500, 1_000, 1_500)),
+        longest_ms=rng.choice((300, 1_500, 4_000)),
+        load_ms=LOAD_MS,
+        habits=(),
+        encode=False,
+        split=False,
+        notice_lost=rng.random() < 0.7,
+        work_ms=rng.choice((0, 2, 4, 6)),
+        singly=False,
+    )

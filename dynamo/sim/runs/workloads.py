@@ -1,0 +1,115 @@
+"""Generates the clients of a swarm scenario, their actions and their call options.
+
+Each public function is or returns a `Change` (see `features`).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from dynamo.sim.clients.client_profiles import ClientProfile, strict
+from dynamo.sim.runs.scenario import Change, Draw
+
+CLIENTS = 4
+SHARE = 0.6  # of the clients that use a feature; one always does
+
+
+def clients(scenario: Draw, rng: random.Random) -> Draw:
+    """Add the clients that every scenario has, spread over its sites. They read and modify."""
+    keys, hot = rng.choice((1, 2, 4, 8)), rng.choice((0.0, 0.5))
+    return replace(
+        scenario,
+        habits=tuple(
+            ClientProfile(
+                {"read": 15, "modify": 15, "cold": 3},
+                keys=keys,
+                hot=hot,
+                think_ms=rng.choice((60, 120, 200)),
+                timeout_ms=rng.choice((400, 900, 1_000)),
+                tries=rng.choice((1, 3, 3, 3, 6)),
+                forgetful=rng.random() < 0.5,
+                lanes=2,
+                site=_site(scenario, number),
+            )
+            for number in range(CLIENTS)
+        ),
+    )
+
+
+def _site(scenario: Draw, number: int) -> str:
+    sites = list(dict.fromkeys(scenario.sites)) or [""]
+    return sites[number % len(sites)]
+
+
+def _some_clients(
+    scenario: Draw, rng: random.Random, change: Callable[[ClientProfile], ClientProfile]
+) -> Draw:
+    certain = rng.randrange(CLIENTS)
+    return replace(
+        scenario,
+        habits=tuple(
+            change(client) if client and (rng.random() < SHARE or number == certain) else client
+            for number, client in enumerate(scenario.habits)
+        ),
+    )
+
+
+def actions(**weights: int) -> Change:
+    """Give some clients these actions."""
+    return lambda scenario, rng: _some_clients(
+        scenario, rng, lambda client: replace(client, weights=client.weights | weights)
+    )
+
+
+def call_option(**choices: tuple[Any, ...]) -> Change:
+    """Set each of these fields of some clients to one of its choices."""
+
+    def change(scenario: Draw, rng: random.Random) -> Draw:
+        def chosen(client: ClientProfile) -> ClientProfile:
+            return replace(client, **{name: rng.choice(x) for name, x in choices.items()})
+
+        return _some_clients(scenario, rng, chosen)
+
+    return change
+
+
+def strict_quorums(scenario: Draw, rng: random.Random) -> Draw:
+    levels = strict(scenario.config, scenario.copies)
+    return call_option(levels=(levels,))(scenario, rng)
+
+
+def chosen_nodes(scenario: Draw, rng: random.Random) -> Draw:
+    """Make some clients send their requests to one node, or to any node, of their site."""
+
+    def chosen(client: ClientProfile) -> ClientProfile:
+        node = rng.choice(scenario.names_in(client.site))
+        ways: list[dict[str, Any]] = [{"wandering": True}, {"pinned": node}, {"via": node}]
+        return replace(client, **rng.choice(ways))
+
+    return _some_clients(scenario, rng, chosen)
+
+
+def hot_keys(scenario: Draw, rng: random.Random) -> Draw:
+    """Add clients that overwrite one key concurrently."""
+    client = ClientProfile({"storm": 1}, keys=1, think_ms=250, timeout_ms=1_000, lanes=8)
+    more = [
+        replace(client, forgetful=rng.random() < 0.5, site=_site(scenario, number // 2))
+        for number in range(3)
+    ]
+    return replace(scenario, habits=(*scenario.habits, *more))
+
+
+def only_writer(scenario: Draw, rng: random.Random) -> Draw:
+    """Add a client that must always read its own last write."""
+    client = ClientProfile(
+        {"read": 1, "modify": 5},
+        think_ms=100,
+        timeout_ms=500,
+        sloppy=False,
+        loner=True,
+        levels=strict(scenario.config, scenario.copies),
+    )
+    return replace(scenario, habits=(*scenario.habits, client))
