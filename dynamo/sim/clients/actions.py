@@ -32,6 +32,8 @@ row, range
           write a key of an ordered group, and read a range of it; see `groups`
 guard, discard, revise
           calls that never degrade; see `undegraded`
+invalidate, empty
+          delete a key or a CRDT through `kv.delete`; see `deleting`
 increment, session
           edit a cache integer or a web session; see `edits`
 repeat    put the same value twice, as a retry does; see `repeats`
@@ -51,6 +53,7 @@ from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
+from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
@@ -392,6 +395,8 @@ ACTIONS: dict[str, Action] = {
     "range": read_range,
     "storm": storm,
     "crowd": crowd,
+    "invalidate": invalidate,
+    "empty": empty,
     "revise": revise,
     "amend": lambda client: add_by_modify(client, shared(client)),
     "guard": lambda client: guard(client, shared(client)),

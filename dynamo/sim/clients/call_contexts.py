@@ -10,9 +10,11 @@ from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs
 from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.merge import union
 from dynamo.client.options import Options
+from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, Levels
 from dynamo.sim.cluster.world import World
 
@@ -49,10 +51,10 @@ class SingleCaller:
 class ManualDriver:
     """A driver that runs nothing, because an action sends each operation of its flow itself."""
 
-    def __init__(self) -> None:
+    def __init__(self, engine: Engine) -> None:
         self.callers = SingleCaller()
         self.metrics = ClientMetrics()
-        self.engine = None
+        self.engine = engine
 
     def run(self, flow: Flow[Any]) -> Any:
         raise AssertionError("actions run their own flows")
@@ -63,8 +65,10 @@ class SimulatedCalls(CallContext):
 
     levels = OWN_LEVELS  # of its reads
 
-    def __init__(self, world: World, options: Options, coder: ValueCoder) -> None:
-        super().__init__(ManualDriver(), WorldClock(world), options, coder, union, b"")
+    def __init__(self, client: Caller, options: Options, coder: ValueCoder) -> None:
+        super().__init__(
+            ManualDriver(client.engine), WorldClock(client.world), options, coder, union, b""
+        )
 
 
 class StrictReadCalls(SimulatedCalls):

@@ -19,13 +19,21 @@ from dynamo.sim.checkers.degraded import may_degrade
 from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.call_contexts import SimulatedCalls
-from dynamo.sim.clients.workload import BLANK, CODEC, OWN_LEVELS, KnownState, Lane, SimClient
+from dynamo.sim.clients.workload import (
+    BLANK,
+    CODEC,
+    OWN_LEVELS,
+    Cancelled,
+    KnownState,
+    Lane,
+    SimClient,
+)
 
 
 def elements(payload: bytes) -> list[str]:
     """Return the elements of a set value: its own write, and those merged into it."""
     head, _, body = payload[1:].partition(b"\n")
-    return [head.decode(errors="replace"), *filter(None, body.decode().split(","))]
+    return [head.decode(errors="replace"), *filter(None, body.decode(errors="replace").split(","))]
 
 
 class SimulatedBucket:
@@ -48,7 +56,7 @@ class SimulatedBucket:
             via=habit.via,
             always_available=habit.always_available,
         )
-        self.calls = kind(client.world, options, self)
+        self.calls = kind(client, options, self)
         self._client = client
         self._is_change = False
         self.ops: list[Op] = []  # the requests of its call
@@ -92,9 +100,7 @@ def add_by_modify(client: SimClient, key: bytes, view: SimulatedBucket | None = 
                 yield [op]
                 known = client.on_written(op, write, False).known
                 client.world.mark("set modified")
-            if op.response is None and op.error is None:
-                flow.close()  # cancelled
-    except StopIteration:
+    except (StopIteration, Cancelled):
         pass
     except DynamoError:
         if may_degrade(op) and not key.startswith(lww.PREFIX):

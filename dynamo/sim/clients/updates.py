@@ -29,7 +29,7 @@ from dynamo.sim.checkers.crdts import (
     shown,
 )
 from dynamo.sim.checkers.disks import FEW_IDS
-from dynamo.sim.checkers.history import INFO
+from dynamo.sim.checkers.history import INFO, Write
 from dynamo.sim.clients.workload import (
     BLANK,
     OWN_LEVELS,
@@ -79,7 +79,7 @@ def _update(
     amount: int,
     element: str = "",
     context: bytes = b"",
-) -> Lane:
+) -> Generator[list[Any], None, Write]:
     """Send one update made of these steps. An element "" is named after its write."""
     known = KnownState(context, 0, []) if context else BLANK
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
@@ -102,6 +102,12 @@ def _update(
     put = client.on_written(op, write, is_strict)
     if put.status == INFO:
         client.world.mark("an update of which nobody knows")
+    return write
+
+
+def add_element(client: SimClient, key: bytes) -> Generator[list[Any], None, Write]:
+    """Add an element to a set. It is named after the write, which is returned."""
+    return _update(client, key, cv.SET, lambda element: [[[], cv.ADD, element]], 1)
 
 
 def count(client: SimClient) -> Lane:
@@ -118,7 +124,7 @@ def count(client: SimClient) -> Lane:
 def tag(client: SimClient) -> Lane:
     key = _key(client, "tags")
     if client.rng.random() < 0.5:
-        yield from _update(client, key, cv.SET, lambda element: [[[], cv.ADD, element]], 1)
+        yield from add_element(client, key)
         return
     read = yield from _read(client, key, cv.SET)
     if read is None or not read[0].store or client.rng.random() < 0.3:

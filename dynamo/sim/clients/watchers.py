@@ -70,7 +70,7 @@ class WatchClient(Caller):
         self.delivered = {key: Delivered() for key in keys if topic in (key, head)}
         self.errors = 0
         self.unheard: list[str] = []  # nodes whose responses are dropped
-        calls = SimulatedCalls(world, Options(r=number % 2, timeout_ms=TIMEOUT_MS), Undecoded())
+        calls = SimulatedCalls(self, Options(r=number % 2, timeout_ms=TIMEOUT_MS), Undecoded())
         calls.group_prefix = head
         self._watcher = Watcher(calls, topic, None, TIMEOUT_MS)
         self._flow: Steps | None = None

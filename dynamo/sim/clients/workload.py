@@ -24,6 +24,7 @@ from math import fsum
 from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
+from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
@@ -57,6 +58,10 @@ KEPT = 4  # contexts of a key that a client may still use
 
 # A lane yields operations to wait for, or a delay in milliseconds.
 Lane = Generator[list[Op] | int, None, None]
+
+
+class Cancelled(DynamoError):
+    """Ends the flow of an operation that its client has cancelled."""
 
 
 class KnownState(NamedTuple):
@@ -303,6 +308,7 @@ class SimClient(Caller):
         if not op.done:
             self.world.mark("given up by its client")
             self.give_up(op)
+            op.error = Cancelled(maybe_applied=op.kind is m.Put)
 
     # --- endpoint interface ---------------------------------------------------------------------
 
@@ -412,7 +418,7 @@ class SimClient(Caller):
         self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
     ) -> KnownState | None:
         if op.response is None:
-            self.counts[INFO if op.done and op.error is None else FAIL] += 1
+            self.counts[INFO if isinstance(op.error, Cancelled) else FAIL] += 1
             return None
         self.counts[OK] += 1
         response: m.GetOk = op.response
@@ -619,8 +625,7 @@ class SimClient(Caller):
         conflict = response is not None and isinstance(response, m.Conflict)
         status = OK
         if response is None or conflict:
-            given_up = response is None and op.error is None
-            status = INFO if op.maybe_applied or given_up else FAIL
+            status = INFO if op.maybe_applied or isinstance(op.error, Cancelled) else FAIL
         self.counts[OK if conflict else status] += 1  # a conflict is a valid response
         write.frail |= isinstance(response, m.PutOk) and bool(response.degraded)
         self.oracle.end_write(write, status, now_ms, strict)
