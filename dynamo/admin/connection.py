@@ -107,7 +107,7 @@ class AdminConnection:
         options = {"timeout": self.timeout, "key": self.key} | options
         client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
         if self._ring_id is not None:
-            client._driver.engine.ring_id = self._ring_id
+            client._driver.engine.discovery.ring_id = self._ring_id
         return client
 
     @property

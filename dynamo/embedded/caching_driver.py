@@ -112,7 +112,7 @@ class CachingDriver:
         """Bind an operation's session or batch to the ring. False if it began on another ring."""
         if op.binding is None:
             return True
-        ring = self._driver.engine.ring_id
+        ring = self._driver.engine.discovery.ring_id
         op.binding.bind(ring)
         return op.binding.error(ring) is None
 

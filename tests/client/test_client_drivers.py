@@ -162,7 +162,7 @@ def test_conflict_can_be_resolved_with_either_driver() -> None:
 @pytest.fixture
 def no_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hedged read would add a frame whenever the machine is slow."""
-    monkeypatch.setattr("dynamo.client.protocol.engine.HEDGE_MS_MIN", 60_000)
+    monkeypatch.setattr("dynamo.client.protocol.attempts.HEDGE_MS_MIN", 60_000)
 
 
 async def connected(kv: dynamo.AsyncClient) -> None:

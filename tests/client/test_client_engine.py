@@ -37,6 +37,8 @@ KEY = full_key(b"default", b"cart")
 
 
 class NoDirectReads(DirectReads):
+    __slots__ = ()
+
     def replicas(self, op, ring, owners):
         return ()
 
@@ -57,7 +59,7 @@ class EngineHarness:
         """
         self.session = Engine(seeds, random.Random(1), **options)
         if not direct:
-            self.session._direct = self.session.single._direct = NoDirectReads(self.session)
+            self.session._direct.__class__ = NoDirectReads
         self.now = 1_000
         self.refusing: list[str] = []  # addresses without a connection
         if ring:
@@ -295,7 +297,7 @@ def test_full_retry_budget_lets_every_request_of_a_burst_retry() -> None:
 def test_overloaded_batch_request_is_retried_until_accepted() -> None:
     """`put_many` bounds its requests in flight, and its caller wants all of them to complete."""
     harness = EngineHarness()
-    harness.session._retries.owed = 512.0
+    harness.session._retries.budget.owed = 512.0
     op = harness.put(timeout_ms=900)
     op.batch_entry = ("key", None)
     for _ in range(5):
@@ -601,7 +603,7 @@ def test_retry_backoff_grows_and_is_jittered() -> None:
     pauses = []
     for seed in range(8):
         harness = EngineHarness()
-        harness.session._rng = random.Random(seed)
+        harness.session._retries._rng = random.Random(seed)
         harness.put()
         for _ in range(2):
             ((address, put),) = harness.sent()
@@ -993,8 +995,8 @@ def test_nothing_is_kept_for_operations_that_have_ended() -> None:
     harness.wait(5_000)
     session = harness.session
     assert len(harness.ended()) == 200
-    assert session._ops == {}
-    assert not session._wheel._buckets
+    assert session.operations.active == {}
+    assert not session._timers._buckets
     assert all(len(node.waiting) <= 1 for node in session._nodes.values())  # a probe, at most
 
 

@@ -199,7 +199,7 @@ def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
             with pytest.raises(KeyboardInterrupt):
                 kv.get("k")
         assert driver._sockets._key is key
-        assert sorted(node.address for node in driver.engine._discovery.seeds) == sorted(
+        assert sorted(node.address for node in driver.engine.discovery.seeds) == sorted(
             f"{host}:{port}" for _, host, port in fake.members
         )
 

@@ -123,7 +123,7 @@ def test_the_call_in_flight_fails_and_the_next_uses_the_new_ring(via: str, silen
     assert (error.retryable, error.timeout, error.maybe_applied) == (True, False, silent)
     assert network.stored == []
     assert network.get().response.context == NEW.tag
-    assert network.engine.switches == 1
+    assert network.engine.discovery.switches == 1
 
 
 @pytest.mark.parametrize("silent", [False, True])
@@ -147,7 +147,7 @@ def test_a_client_that_must_not_switch_says_why_and_recovers_if_its_ring_returns
         assert isinstance(error, dynamo.WrongRing)
         assert not error.retryable
         network.now += 700
-    assert (network.engine.switches, network.stored) == (0, [])
+    assert (network.engine.discovery.switches, network.stored) == (0, [])
     network.rings = dict.fromkeys(ALL, OLD)
     assert network.get().response.context == OLD.tag
 
@@ -167,7 +167,7 @@ def test_one_responding_node_of_the_old_ring_prevents_a_switch(silent: bool) -> 
     for pause_ms in (0, 10, 500, 3_000, 60_000) * 4:
         network.now += pause_ms
         assert network.get().response.context == OLD.tag
-    assert network.engine.switches == 0
+    assert network.engine.discovery.switches == 0
 
 
 def test_a_node_of_another_ring_costs_a_busy_client_few_frames() -> None:
@@ -196,8 +196,7 @@ def test_a_former_member_that_is_down_delays_the_switch(pause_ms: int) -> None:
 
 def test_a_ring_that_is_recreated_again_before_the_client_has_used_it() -> None:
     network = switched()
-    network.engine.ring = None  # as if the response of the new ring had not been received
-    network.engine._discovery.reset()
+    network.engine.discovery.reset()  # as if the response of the new ring had not been received
     network.rings = dict.fromkeys(ALL, THIRD)
     assert isinstance(network.get().error, dynamo.WrongRing)
     assert network.get().response.context == THIRD.tag
@@ -212,7 +211,7 @@ def test_an_older_version_is_adopted_only_if_every_node_keeps_reporting_it(
     for _ in range(30):
         network.now += 1_000
         assert network.get().error is None
-    assert (network.engine.ring.version, network.engine.switches) == (version, 0)
+    assert (network.engine.ring.version, network.engine.discovery.switches) == (version, 0)
 
 
 def test_a_late_rejection_from_before_the_switch_is_ignored() -> None:
@@ -221,7 +220,7 @@ def test_a_late_rejection_from_before_the_switch_is_ignored() -> None:
     for address in ALL:
         network.engine.receive(network.now, address, frames.encode_frame(OLD.tag, "n", 1, 0, late))
     assert network.get().error is None
-    assert network.engine.switches == 1
+    assert network.engine.discovery.switches == 1
 
 
 def test_an_old_context_fails_a_write_only_if_that_is_based_on_a_read() -> None:

@@ -32,14 +32,14 @@ def ring() -> Iterator[Ring]:
 
 def contacted(kv: dynamo.Client, monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Collect the nodes that are sent any operation from now on."""
-    engine, names = kv._driver.engine, set()
-    add = engine.add_attempt
+    attempts, names = kv._driver.engine._attempts, set()
+    add = attempts.add
 
     def add_attempt(now_ms, op, node, flags=0):
         names.add(node.name)
         add(now_ms, op, node, flags)
 
-    monkeypatch.setattr(engine, "add_attempt", add_attempt)
+    monkeypatch.setattr(attempts, "add", add_attempt)
     return names
 
 

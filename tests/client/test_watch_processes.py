@@ -74,7 +74,7 @@ def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(asyncio.gather(*map(anext, watches)), 0.1)
             await asyncio.sleep(0)
-            assert not kv._driver.engine._ops
+            assert not kv._driver.engine.operations.active
             waiting = asyncio.gather(*(watch.poll(30) for watch in watches))
             await kv.put("tasks", 1)
             assert {entry.value for entry in await waiting} == {1}

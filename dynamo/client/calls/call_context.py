@@ -168,7 +168,7 @@ class CallContext:
     def has_switched_ring(self) -> bool:
         """Whether this client has ever switched to a recreated ring."""
         engine = self.driver.engine  # a fake client has none
-        return engine is not None and engine.switches > 0
+        return engine is not None and engine.discovery.switches > 0
 
     # --- arguments ----------------------------------------------------------------------------
 

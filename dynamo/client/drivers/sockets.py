@@ -156,10 +156,13 @@ class Sockets:
             for address, _ in frames:
                 while self.arrived(address):
                     pass  # drain it: the descriptor is edge-triggered
-        if engine.switches != self._switches:
-            self._switches = engine.switches
-            log.warning("the ring %r was recreated: switching to the new ring", engine.ring_id.name)
-        if engine.ring is not self._ring:
+        discovery = engine.discovery
+        if discovery.switches != self._switches:
+            self._switches = discovery.switches
+            log.warning(
+                "the ring %r was recreated: switching to the new ring", discovery.ring_id.name
+            )
+        if discovery.ring is not self._ring:
             self._follow_ring()
         if self._leaving:
             self._close_former_members()
@@ -201,7 +204,7 @@ class Sockets:
         for node in engine.single.nodes:
             try:
                 frame = self._sockets[node.address].recv(_DONTWAIT)
-                messages = decode_frame(frame, engine.ring_id.tag, TO_CLIENT)[3]
+                messages = decode_frame(frame, engine.discovery.ring_id.tag, TO_CLIENT)[3]
             except zmq.Again:
                 return
             except Malformed:

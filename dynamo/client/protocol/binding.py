@@ -25,7 +25,7 @@ class Binding(RingConstraint):
     def check(self, driver: Any) -> None:
         """Raise WrongRing if the client with this driver has switched rings."""
         engine = driver.engine  # a fake client has none
-        if engine is not None and (error := self.error(engine.ring_id)):
+        if engine is not None and (error := self.error(engine.discovery.ring_id)):
             raise error
 
     def apply(

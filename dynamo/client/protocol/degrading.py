@@ -16,10 +16,8 @@ ones are avoided.
 
 from __future__ import annotations
 
-from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import NodeState, Op
-from dynamo.client.protocol.routing import RequestRouter
 from dynamo.core.base import messages as m
 
 PROBE_SHARE = 6  # probes get this fraction of the timeout: half of the first attempt by default
@@ -30,16 +28,16 @@ PROBE_MS_AFTER_REJECTION = 40
 class Degradation:
     """The engine's additional rules for operations that have `may_degrade`."""
 
-    __slots__ = ("_discovery", "_engine", "_via")
+    __slots__ = ("_discovery",)
 
-    def __init__(self, engine: RequestRouter, discovery: RingDiscovery, via: str) -> None:
-        self._engine = engine
+    def __init__(self, discovery: RingDiscovery) -> None:
         self._discovery = discovery
-        self._via = via
 
     def _healthy_nodes(self) -> list[NodeState]:
-        ring = self._engine.ring
-        return [] if ring is None or self._via else [x for x in ring.nodes if not x.avoided]
+        ring = self._discovery.ring
+        return (
+            [] if ring is None or self._discovery.via else [x for x in ring.nodes if not x.avoided]
+        )
 
     def prepare(self, now_ms: int, op: Op) -> bool:
         """Add DEGRADE if it is due. Return False if the next attempt must wait for probes."""
@@ -56,27 +54,12 @@ class Degradation:
             _start_degrading(op)
         return True
 
-    def on_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> bool:
-        """Continue without a backoff if a node lacks a quorum. Return whether that is the case."""
-        engine = self._engine
-        if failed.code == m.NO_REPLICA:
-            assert engine.ring is not None, "operations wait until the ring is known"
-            replicas = () if op.pin or self._via else engine.ring.owners[op.partition]
-            if any(not other.avoided and other not in op.asked for other in replicas):
-                engine.route(now_ms, op)
-            else:
-                op.failure = node, failed
-                engine.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
-            return True
-        if op.flags & m.DEGRADE or failed.code not in (m.UNAVAILABLE, m.TIMED_OUT):
-            return False
-        self.probe(now_ms, op)
-        engine.route(now_ms, op, direct=False)
-        return True
-
-    def probe_ms(self, op: Op) -> int:
-        """When to probe the nodes if the current attempt is still open, or else when it ends."""
-        return op.retry_at_ms - (_probe_timeout_ms(op) if op.may_degrade else 0)
+    def has_untried_replica(self, op: Op) -> bool:
+        """Whether the operation may still ask a healthy replica."""
+        ring = self._discovery.ring
+        assert ring is not None, "operations wait until the ring is known"
+        replicas = () if op.pin or self._discovery.via else ring.owners[op.partition]
+        return any(not node.avoided and node not in op.asked for node in replicas)
 
     def probe(self, now_ms: int, op: Op) -> None:
         """Probe the healthy nodes that have not responded recently."""
@@ -86,12 +69,11 @@ class Degradation:
                 self._discovery.probe(now_ms, node)
 
     def on_timeout(self, now_ms: int, op: Op) -> bool:
-        """Avoid the silent nodes. Return whether the first attempt with DEGRADE was sent."""
+        """Avoid the silent nodes. Return whether the first attempt with DEGRADE is due."""
         self._avoid_silent(now_ms, _probe_timeout_ms(op) // 2)
         if op.flags & m.DEGRADE:
             return False
         _start_degrading(op)
-        self._engine.route(now_ms, op, direct=False)
         return True
 
     def _avoid_silent(self, now_ms: int, timeout_ms: int) -> bool:
@@ -104,6 +86,11 @@ class Degradation:
             elif probed_ms >= 0:
                 is_waiting = True
         return is_waiting
+
+
+def probe_due_ms(op: Op) -> int:
+    """When to probe the nodes if the current attempt is still open, or else when it ends."""
+    return op.retry_at_ms - (_probe_timeout_ms(op) if op.may_degrade else 0)
 
 
 def _start_degrading(op: Op) -> None:

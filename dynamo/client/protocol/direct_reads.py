@@ -11,9 +11,12 @@ a direct read needs all R replicas to admit it, and one rejection wastes the wor
 
 from __future__ import annotations
 
+from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.budget import UNEQUAL, Budget
+from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import Attempt, NodeState, Op
-from dynamo.client.protocol.routing import RequestRouter, RoutingTable
+from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import resolve_level
 
@@ -23,10 +26,14 @@ _COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY)  # those that can change h
 class DirectReads:
     """Sends direct reads for the engine and combines the responses."""
 
-    __slots__ = ("_engine", "fallbacks")
+    __slots__ = ("_attempts", "_discovery", "_operations", "fallbacks")
 
-    def __init__(self, engine: RequestRouter) -> None:
-        self._engine = engine
+    def __init__(
+        self, operations: OperationTable, discovery: RingDiscovery, attempts: Attempts
+    ) -> None:
+        self._operations = operations
+        self._discovery = discovery
+        self._attempts = attempts
         self.fallbacks = Budget(*UNEQUAL)
 
     def replicas(
@@ -42,7 +49,7 @@ class DirectReads:
 
     def ask(self, now_ms: int, op: Op) -> bool:
         """Send the read to R replicas. Return False if a node must coordinate it instead."""
-        ring, fallbacks = self._engine.ring, self.fallbacks
+        ring, fallbacks = self._discovery.ring, self.fallbacks
         assert ring is not None, "operations wait until the ring is known"
         fallbacks.asked += 1
         owners = self.replicas(op, ring, (ring.readers if op.spread else ring.owners)[op.partition])
@@ -60,18 +67,21 @@ class DirectReads:
             op.tries = len(owners) + 2  # the direct read counts as one attempt
         extra = m.DIRECT
         for node in owners:
-            self._engine.add_attempt(now_ms, op, node, extra)
+            self._attempts.add(now_ms, op, node, extra)
             extra = m.DIRECT | m.BRIEF
 
-    def on_response(self, now_ms: int, item: Attempt, response: m.GetOk) -> None:
-        """Handle a replica's local result, or the result of a read that it coordinated."""
+    def on_response(self, now_ms: int, item: Attempt, response: m.GetOk) -> bool:
+        """Handle a replica's local result, or the result of a read that it coordinated.
+
+        Return True if the read must be routed again, for a node to coordinate it.
+        """
         op = item.op
         assert op is not None, "a direct read belongs to an operation"
         if not response.part:
             self.fallbacks.spend()  # the node coordinated it, so the other requests were wasted
             op.coordinator = item.node.name
-            self._engine.end(now_ms, op, response=response)
-            return
+            self._operations.end(now_ms, op, response=response)
+            return False
         if not item.flags & m.BRIEF:
             op.full_response = response
             op.coordinator = item.node.name
@@ -80,19 +90,21 @@ class DirectReads:
         if response.part != parts[0].part or response.check != parts[0].check:
             self.fallbacks.spend()
         elif whole is not None and len(parts) >= response.part & 0xFF:
-            self._engine.end(now_ms, op, response=combine(whole, parts))
-            return
+            self._operations.end(now_ms, op, response=combine(whole, parts))
+            return False
         elif op.open:
-            return
-        if all(other.flags for other in op.open):  # otherwise a node is already coordinating it
-            self._use_coordinator(now_ms, op)
+            return False
+        if not all(other.flags for other in op.open):
+            return False  # a node is already coordinating it
+        self._withdraw(op)
+        return True
 
     def rejected(self) -> None:
         """Record that an overloaded replica rejected its part of a read."""
         self.fallbacks.spend()
 
-    def _use_coordinator(self, now_ms: int, op: Op) -> None:
-        """Fall back to a read coordinated by a node."""
+    def _withdraw(self, op: Op) -> None:
+        """Discard the attempts and responses of a direct read."""
         for item in op.open:
             item.node.waiting.pop(item.req, None)
         op.open.clear()
@@ -100,7 +112,6 @@ class DirectReads:
         op.parts.clear()
         op.full_response = None
         op.sent = 0
-        self._engine.route(now_ms, op, direct=False)
 
 
 def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:

@@ -25,9 +25,11 @@ from msgspec.structs import replace
 
 from dynamo.client.protocol.op import RING_TIMEOUT_MS, NodeState
 from dynamo.client.protocol.outbox import Outbox
+from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Malformed, Message
 
 ASK_MS = 100
@@ -49,12 +51,14 @@ class RingDiscovery:
         "_older",
         "_older_ms",
         "_outbox",
-        "_via",
         "confirmed_ms",
         "due_ms",
         "nodes",
         "ring",
+        "ring_id",
         "seeds",
+        "switches",
+        "via",
     )
 
     def __init__(self, seeds: Iterable[str], via: str, outbox: Outbox) -> None:
@@ -62,10 +66,12 @@ class RingDiscovery:
         self.seeds = [NodeState(address) for address in ([via] if ":" in via else seeds)]
         self.nodes = {node.address: node for node in self.seeds}
         self.ring: RoutingTable | None = None
+        self.ring_id = RingId("", NO_TAG)
+        self.switches = 0  # how often the client has switched to a recreated ring
         self.due_ms = NEVER_MS  # when the next seed is asked
         self.confirmed_ms = -1  # when the latest request that a node has answered was sent
         self._confirming_ms = -1
-        self._via = via
+        self.via = via
         self._outbox = outbox
         self._heard: m.RingIs | None = None  # the ring's response, without its request number
         self._asked_ms = -NEVER_MS
@@ -75,10 +81,10 @@ class RingDiscovery:
 
     def addresses(self) -> list[str]:
         """Every node that may be needed: the members, or the seeds while there is no ring."""
-        if self.ring is None or ":" in self._via:
+        if self.ring is None or ":" in self.via:
             return [node.address for node in self.seeds]
-        if self._via:
-            pinned = self.ring.by_name.get(self._via)
+        if self.via:
+            pinned = self.ring.by_name.get(self.via)
             return [pinned.address] if pinned is not None else []
         return [node.address for node in self.ring.nodes]
 
@@ -131,7 +137,7 @@ class RingDiscovery:
 
         One that has responded recently is left alone: only its peers may be unable to reach it.
         """
-        members = {} if self.ring is None or self._via else self.ring.by_name
+        members = {} if self.ring is None or self.via else self.ring.by_name
         nodes = [
             node
             for name in names
@@ -163,7 +169,7 @@ class RingDiscovery:
         waited_ms = now_ms - self._asked_ms
         if waited_ms < HURRY_MS:
             return
-        if waited_ms < after_ms and not self._hurried and not self._via:
+        if waited_ms < after_ms and not self._hurried and not self.via:
             for node in self.ring.nodes:
                 if not node.avoided:
                     return  # as nearly always
@@ -198,9 +204,16 @@ class RingDiscovery:
         for node in self.nodes.values():
             node.reset()
 
+    def switch(self, now_ms: int, ring_id: RingId) -> None:
+        """Start again with a ring that has replaced the client's."""
+        self.ring_id = ring_id
+        self.switches += 1
+        self.reset()
+        self.start(now_ms)
+
     def responsive_seed(self, since_ms: int) -> NodeState | None:
         """A seed that has responded since then and listed nodes, none of which was reached."""
-        if self.ring is None or self._via or any(node.reached for node in self.ring.nodes):
+        if self.ring is None or self.via or any(node.reached for node in self.ring.nodes):
             return None
         return next((seed for seed in self.seeds if seed.responded_ms >= since_ms), None)
 
@@ -209,12 +222,18 @@ class RingDiscovery:
         inside = dict.fromkeys(self.addresses())
         return [node for address, node in self.nodes.items() if address not in inside]
 
-    def forget(self, node: NodeState) -> None:
-        """Drop a non-member's pending requests, and the node itself unless it is a seed."""
+    def release(self, address: str) -> bool:
+        """Forget a non-member, unless it is a seed. Return False while an operation needs it."""
+        node = self.nodes.get(address)
+        if node is None:
+            return True
+        if node.blocked_ops or any(item.op is not None for item in node.waiting.values()):
+            return False
         node.waiting.clear()
         node.outbox.clear()
         if node not in self.seeds:
             self.nodes.pop(node.address, None)
+        return True
 
     def _gives_up_version(self, now_ms: int, version: int) -> bool:
         """Forget the known version, and return True, if the nodes keep reporting older ones."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from typing import Any
+from typing import Any, Protocol
 
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import NodeState, Op
-from dynamo.client.protocol.routing import RequestRouter
+from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS
 
@@ -31,6 +31,17 @@ RESPONSE_BITS = 8  # a key of `latencies` is the latency in ms << ANSWER_BITS | 
 # Beyond this many entries, long latencies are rounded to their leading bits.
 LATENCIES_MAX, LEADING_BITS = 2_000, 6
 EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed", "degraded")
+
+
+class EngineState(Protocol):
+    """What a snapshot reads from the engine."""
+
+    @property
+    def ring(self) -> RoutingTable | None: ...
+    @property
+    def in_flight(self) -> int: ...
+    @property
+    def queued_bytes(self) -> int: ...
 
 
 class ClientMetrics:
@@ -86,7 +97,7 @@ class ClientMetrics:
             self.latencies = thinned
         return self.latencies
 
-    def snapshot(self, engine: RequestRouter | None) -> dict[str, Any]:
+    def snapshot(self, engine: EngineState | None) -> dict[str, Any]:
         """Return all metrics as plain data; see `View.snapshot`."""
         kinds = KINDS.values()
         requests: dict[str, dict[str, int]] = {kind: {"ok": 0} for kind in kinds}
@@ -101,7 +112,8 @@ class ClientMetrics:
                 latencies[kind][key >> RESPONSE_BITS] += count
         for (kind, outcome), count in self.failures.copy().items():
             requests[kind][outcome] = count
-        nodes = engine.ring.nodes if engine is not None and engine.ring is not None else ()
+        ring = None if engine is None else engine.ring
+        nodes = () if ring is None else ring.nodes
         return {
             "requests": requests,
             "latency": {kind: _latency(counts, cut_ms[kind]) for kind, counts in latencies.items()},

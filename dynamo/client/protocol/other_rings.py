@@ -34,6 +34,10 @@ class OtherRings:
     def __init__(self, seeds: list[str], switches: bool) -> None:
         self.seeds = seeds  # as configured, without those that were discovered later
         self.switches = switches
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all responses and rounds."""
         self.reports: dict[str, tuple[RingId, int]] = {}  # address -> its ring, and when it said so
         self._own_ms = -NEVER_MS  # the last response from the client's ring
         self._first_ms = NEVER_MS  # the first round since then

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.errors import ConfigurationError, DynamoError
-from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.protocol.op import NodeState
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
-from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.messages import Malformed
 from dynamo.core.quorum.levels import quorum
 
 _MEMBERS_MAX = 4_096
@@ -122,36 +122,6 @@ class RoutingTable:
                 f"via={name!r} is not a node of {where}, which has {', '.join(self.by_name)}"
             )
         return node
-
-
-class RequestRouter:
-    """The part of the engine that its helpers use: the ring, the load, and sending operations."""
-
-    def __init__(self) -> None:
-        self.ring: RoutingTable | None = None
-        self.in_flight = 0
-        self.queued_bytes = 0
-
-    def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
-        """Send the operation to the best node, or hold it until that node is reachable.
-
-        It may be a `direct` read, and it may take the short path if it is new and `alone`.
-        """
-        raise AssertionError("implemented by the engine")
-
-    def add_attempt(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
-        """Queue an attempt for a node, adding `flags` to the operation's own."""
-        raise AssertionError("implemented by the engine")
-
-    def start_timer(self, now_ms: int, op: Op, node: NodeState) -> None:
-        """Schedule the timeout of the attempt that was just added, or an earlier check of it."""
-        raise AssertionError("implemented by the engine")
-
-    def end(
-        self, now_ms: int, op: Op, response: Message | None = None, error: DynamoError | None = None
-    ) -> None:
-        """Finish an operation."""
-        raise AssertionError("implemented by the engine")
 
 
 def _spread(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:

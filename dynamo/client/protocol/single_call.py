@@ -18,12 +18,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.budget import HEDGE_MS_MIN, Budget
+from dynamo.client.protocol.attempts import Attempts
+from dynamo.client.protocol.budget import HEDGE_MS_MIN
 from dynamo.client.protocol.degrading import PROBE_SHARE
 from dynamo.client.protocol.direct_reads import DirectReads, combine
+from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import UNANSWERED, NodeState, Op
+from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outbox import Outbox
-from dynamo.client.protocol.routing import RequestRouter, RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
@@ -32,9 +34,11 @@ class SingleCall:
     """The operation on the short path, if there is one."""
 
     __slots__ = (
+        "_attempts",
         "_direct",
-        "_engine",
+        "_discovery",
         "_hedges",
+        "_operations",
         "_outbox",
         "_sent_ms",
         "_waiting",
@@ -45,12 +49,19 @@ class SingleCall:
     )
 
     def __init__(
-        self, engine: RequestRouter, outbox: Outbox, direct: DirectReads, hedges: Budget
+        self,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        attempts: Attempts,
+        outbox: Outbox,
+        direct: DirectReads,
     ) -> None:
-        self._engine = engine
+        self._operations = operations
+        self._discovery = discovery
+        self._attempts = attempts
         self._outbox = outbox
         self._direct = direct
-        self._hedges = hedges
+        self._hedges = attempts.hedges
         self.op: Op | None = None
         self.nodes: tuple[NodeState, ...] = ()  # those that it asks: several for a direct read
         self.is_unsent = False
@@ -58,10 +69,12 @@ class SingleCall:
         self._sent_ms = 0
         self._waiting: dict[int, NodeState] = {}  # by request number
 
-    def begin(self, now_ms: int, op: Op, ring: RoutingTable) -> bool:
+    def begin(self, now_ms: int, op: Op) -> bool:
         """Take an operation that is ready to be sent, if its first attempt is an ordinary one."""
         if op.pin or op.sites or op.sent or op.notes is not None or self._outbox.nodes:
             return False
+        ring = self._discovery.ring
+        assert ring is not None, "operations wait until the ring is known"
         owners = (ring.readers if op.spread else ring.owners)[op.partition]
         left_ms = op.deadline_ms - now_ms
         wait_ms = left_ms // (op.tries + 2) - (left_ms // PROBE_SHARE if op.may_degrade else 0)
@@ -83,7 +96,7 @@ class SingleCall:
 
     def requests(self, now_ms: int) -> list[tuple[str, list[Message]]]:
         """Return the requests to send, as `Outbox.take` would."""
-        op, nodes, ring, req = self.op, self.nodes, self._engine.ring, self._outbox.last_req + 1
+        op, nodes, ring, req = self.op, self.nodes, self._discovery.ring, self._outbox.last_req + 1
         assert op is not None, "only an operation has requests"
         assert ring is not None, "operations wait until the ring is known"
         count, waiting = len(nodes), {}
@@ -135,11 +148,11 @@ class SingleCall:
             if op.parts:
                 op.tries = max(op.tries, len(nodes) + 2)
                 response = combine(response, op.parts)
-        self._engine.end(now_ms, op, response)
+        self._operations.end(now_ms, op, response)
 
     def hand_over(self) -> None:
         """Move the operation, if there is one, to the general path."""
-        op, engine, nodes = self.op, self._engine, self.nodes
+        op, attempts, nodes = self.op, self._attempts, self.nodes
         if op is None:
             return
         self.op = None
@@ -148,8 +161,8 @@ class SingleCall:
         if len(nodes) > 1:
             self._direct.send(op.started_ms, op, nodes)
         else:
-            engine.add_attempt(op.started_ms, op, nodes[0])
-        engine.start_timer(op.started_ms, op, nodes[0])
+            attempts.add(op.started_ms, op, nodes[0])
+        attempts.start_timer(op.started_ms, op, nodes[0])
         if not self.is_unsent:
             self._outbox.mark_sent(self._sent_ms)
             for item in [item for item in op.open if item.req not in self._waiting]:

@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections import deque
 
 from dynamo.client.errors import ConfigurationError
+from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.params import WaitParams
-from dynamo.client.protocol.routing import RequestRouter
 from dynamo.client.protocol.wheel import NEVER_MS, TimerQueue
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
@@ -84,27 +85,24 @@ class Interrupt(Timer):
 class Waits:
     """Starts and routes the operations of this module."""
 
-    __slots__ = ("_discovery", "_engine", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
+    __slots__ = ("_attempts", "_discovery", "_grant_timer", "_operations", "_permits", "_wheel")
 
     def __init__(
         self,
-        engine: RequestRouter,
+        operations: OperationTable,
         discovery: RingDiscovery,
+        attempts: Attempts,
         wheel: TimerQueue,
-        ops: dict[Op, None],
-        via: str,
     ) -> None:
-        self._engine = engine
+        self._operations = operations
         self._discovery = discovery
+        self._attempts = attempts
         self._wheel = wheel
-        self._ops = ops
-        self._via = via
         self._permits: deque[Permit] = deque()
         self._grant_timer = Timer(NEVER_MS)  # set while `_permits` is not empty
 
     def route(self, now_ms: int, op: Op) -> None:
         """Set a timer or send a WAIT. A WAIT that cannot be sent finishes without a response."""
-        engine = self._engine
         if op is self._grant_timer:
             self._grant(now_ms)
             return
@@ -113,55 +111,55 @@ class Waits:
                 self._wheel.add(self._grant_timer, now_ms + GRANT_MS)
             self._permits.append(op)
             return
-        if isinstance(op, Interrupt) and op.timer in self._ops:
-            engine.end(now_ms, op.timer)
-        if isinstance(op, Wait) and engine.ring is None and now_ms < op.deadline_ms:
+        if isinstance(op, Interrupt) and op.timer in self._operations.active:
+            self._operations.end(now_ms, op.timer)
+        if isinstance(op, Wait) and self._discovery.ring is None and now_ms < op.deadline_ms:
             self._discovery.start(now_ms)
             self._wheel.add(op, now_ms + max(1, (now_ms - op.started_ms) // 2))
             return
         node = self._replica(op) if isinstance(op, Wait) else None
         reachable = node is not None and node.blocked_ms <= now_ms
         if op.deadline_ms <= now_ms or not (reachable or isinstance(op, Timer)):
-            engine.end(now_ms, op)
+            self._operations.end(now_ms, op)
             return
         if node is None:
             self._wheel.add(op, now_ms + TIMER_STEP_MS)
         else:
-            engine.add_attempt(now_ms, op, node)
+            self._attempts.add(now_ms, op, node)
             self._wheel.add(op, op.deadline_ms)
 
     def on_response(self, now_ms: int, op: Op, response: m.Message) -> None:
         """Finish a WAIT, and refresh the ring if the response shows that it has changed."""
-        ring = self._engine.ring
+        ring = self._discovery.ring
         assert ring is not None, "a WAIT is sent only when the ring is known"
         if isinstance(response, m.WaitOk):
             outdated = response.version > ring.version
-            self._engine.end(now_ms, op, response=response)
+            self._operations.end(now_ms, op, response=response)
         else:
             outdated = isinstance(response, m.Failed) and response.code == m.NOT_A_REPLICA
-            self._engine.end(now_ms, op)
+            self._operations.end(now_ms, op)
         if outdated:
             self._discovery.refresh(now_ms)
 
     def _grant(self, now_ms: int) -> None:
-        room = max(GRANTS_MIN, BUSY_REQUESTS - self._engine.in_flight)
+        room = max(GRANTS_MIN, BUSY_REQUESTS - self._operations.in_flight)
         while room and self._permits:
             permit = self._permits.popleft()
             if not permit.done:
-                self._engine.end(now_ms, permit)
+                self._operations.end(now_ms, permit)
                 room -= 1
         if self._permits:
             self._wheel.add(self._grant_timer, now_ms + GRANT_MS)
 
     def _replica(self, op: Wait) -> NodeState | None:
-        ring = self._engine.ring
+        ring = self._discovery.ring
         if ring is None:
             return None
         nodes = ring.owners[partition_of(op.topic, ring.partitions)]
         op.replicas = len(nodes)
-        if self._via:
+        if self._discovery.via:
             try:
-                nodes = (ring.pinned(self._via, self._discovery.nodes),)
+                nodes = (ring.pinned(self._discovery.via, self._discovery.nodes),)
             except ConfigurationError:
                 return None  # the watch's next read reports it
         return nodes[op.index] if op.index < len(nodes) else None

@@ -7,8 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Attempt
+from dynamo.client.protocol.retries import Retries
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import writes
@@ -30,12 +32,12 @@ bug = BugRegistry()
 )
 def timeout_passes_for_a_refusal(patcher: Patcher) -> None:
     """The client reports a put as not applied when its coordinator timed out."""
-    real = Engine._refused
+    real = Retries.on_failed
 
-    def refused(self: Engine, now_ms: int, op: Any, node: Any, failed: m.Failed) -> None:
+    def refused(self: Retries, now_ms: int, op: Any, node: Any, failed: m.Failed) -> None:
         real(self, now_ms, op, node, replace(failed, maybe_applied=0))
 
-    patcher.set(Engine, "_refused", refused)
+    patcher.set(Retries, "on_failed", refused)
 
 
 @bug("CL1", "I2", trigger=scenario_with("after", "sending", every_ms=40, tries=1))
@@ -85,7 +87,7 @@ def late_answer_given_to_the_next(patcher: Patcher) -> None:
 @bug("CL1, redis-raft: loops on any request", "I13")
 def deadline_forgotten(patcher: Patcher) -> None:
     """The client ignores its deadline."""
-    patcher.set(Engine, "_expire", lambda self, now_ms, op: None)
+    patcher.set(Deadlines, "expire", lambda self, now_ms, op: None)
 
 
 @bug("D5: an id names one put", "I14", "I2", "I12", "I6", trigger=RACES)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.protocol.selection import NodeSelector
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
@@ -23,16 +23,16 @@ bug = BugRegistry()
 )
 def update_repeated_elsewhere(patcher: Patcher) -> None:
     """A client retries a possibly applied CRDT update on another node."""
-    real = Engine._pick
+    real = NodeSelector.pick
 
-    def pick(self: Engine, now_ms: int, op: Op) -> NodeState:
+    def pick(self: NodeSelector, now_ms: int, op: Op) -> NodeState:
         once, op.at_most_once = op.at_most_once, False
         try:
             return real(self, now_ms, op)
         finally:
             op.at_most_once = once
 
-    patcher.set(Engine, "_pick", pick)
+    patcher.set(NodeSelector, "pick", pick)
 
 
 @bug(

@@ -66,7 +66,7 @@ class Caller:
 
     def _report(self) -> None:
         session = self.engine
-        while session.completed:
+        while session.operations.completed:
             for op in session.take_completed():
                 self._ended.pop(op)(op)
 

@@ -1,0 +1,73 @@
+"""Starts an operation's attempts, and sets the timer for each.
+
+The remaining time is divided among the remaining attempts, so the next replica is tried early, but
+a distant node gets a larger share. Each request carries the full remaining time, less a margin for
+the coordinator's timeout report to arrive. The timer of a read is due earlier (see `hedging`).
+"""
+
+from __future__ import annotations
+
+from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, Budget
+from dynamo.client.protocol.degrading import probe_due_ms
+from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
+from dynamo.client.protocol.op import CLIENT, NodeState, Op
+from dynamo.client.protocol.outbox import Outbox
+from dynamo.client.protocol.wheel import TimerQueue
+from dynamo.core.base import messages as m
+
+
+class Attempts:
+    """Queues requests for the nodes that have been chosen."""
+
+    def __init__(self, discovery: RingDiscovery, outbox: Outbox, timers: TimerQueue) -> None:
+        self._discovery = discovery
+        self._outbox = outbox
+        self._timers = timers
+        self._has_via = bool(discovery.via)
+        self.hedges = Budget(*HEDGES)
+
+    def add(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
+        """Queue an attempt for a node, adding `flags` to the operation's own."""
+        op.pinned_address = node.address
+        op.asked_ms = now_ms
+        op.open.append(self._outbox.add(op, node, flags))
+        op.asked.append(node)
+        if op.notes is not None:
+            op.note(now_ms, CLIENT, f"asks {node.shown}")
+
+    def start_timer(self, now_ms: int, op: Op, node: NodeState) -> None:
+        """Schedule the timeout of the attempt that was just added, or an earlier check of it."""
+        asked = len(op.asked)
+        due_ms = op.deadline_ms
+        if asked < op.tries:
+            due_ms = now_ms + node.attempt_timeout_ms(
+                due_ms - now_ms, op.tries - asked + 1, self._has_via
+            )
+        op.retry_at_ms = due_ms
+        if op.may_degrade:
+            due_ms = max(probe_due_ms(op), now_ms + 1)
+        if op.sites:
+            due_ms = (now_ms + due_ms + 1) // 2
+        elif op.kind is m.Get and (asked == 1 or op.open[-1].flags):
+            self.hedges.asked += 1
+            slow_ms = now_ms + max(HEDGE_MS_MIN, int(HEDGE_LATENCIES * node.latency_ms))
+            if slow_ms < due_ms:
+                due_ms = slow_ms
+        self._timers.add(op, due_ms)
+
+    def wait_for_node(self, now_ms: int, op: Op, node: NodeState) -> None:
+        """Hold an operation until a node is reachable, or another send may be tried."""
+        op.stop_waiting()  # otherwise the first node could send it after it has finished
+        op.blocked_on = node
+        node.blocked_ops[op] = None
+        self._discovery.refresh(now_ms, REFRESH_MS)
+        self._timers.add(op, max(node.blocked_ms, now_ms + 1))
+
+    def shorten(self, now_ms: int, node: NodeState) -> None:
+        """Time out the attempts on a node that is reported down, unless it responds shortly."""
+        due_ms = now_ms + HEDGE_MS_MIN
+        for item in node.waiting.values():
+            op = item.op
+            if op is not None and not op.pin and op.kind is not m.Wait and due_ms < op.retry_at_ms:
+                op.retry_at_ms = due_ms
+                self._timers.add(op, due_ms)

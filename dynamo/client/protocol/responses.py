@@ -1,0 +1,122 @@
+"""Decodes responses, matches each to its attempt, and passes it to the part that awaits it.
+
+An unanswered attempt stays open: the first successful response wins, and later ones are dropped.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client.protocol.direct_reads import DirectReads
+from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.op import RESPONSES, NodeState, Op
+from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.other_rings import OtherRings
+from dynamo.client.protocol.outage import Outage
+from dynamo.client.protocol.recent_writes import RecentWrites
+from dynamo.client.protocol.retries import Retries
+from dynamo.client.protocol.ring_identity import RingId
+from dynamo.client.protocol.ring_updates import RingUpdates
+from dynamo.client.protocol.router import RequestRouter
+from dynamo.client.protocol.waits import Waits
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.frames import NO_TAG
+from dynamo.core.base.messages import Malformed
+
+
+class ResponseHandler:
+    """Processes the decoded messages of a frame."""
+
+    def __init__(
+        self,
+        *,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        outage: Outage,
+        others: OtherRings,
+        written: RecentWrites,
+        router: RequestRouter,
+        direct: DirectReads,
+        waits: Waits,
+        retries: Retries,
+        updates: RingUpdates,
+    ) -> None:
+        self._operations = operations
+        self._discovery = discovery
+        self._outage = outage
+        self._others = others
+        self._written = written
+        self._router = router
+        self._direct = direct
+        self._waits = waits
+        self._retries = retries
+        self._updates = updates
+
+    def process(self, now_ms: int, node: NodeState, messages: list[Any], tag: bytes) -> None:
+        """Process responses from a node of the client's ring."""
+        node.on_response(now_ms)
+        self._outage.end()
+        for message in messages:
+            item = node.waiting.pop(message.req, None)
+            if item is None:
+                self._operations.stats["late"] += 1  # CL3
+                continue
+            op = item.op
+            is_typical = op is not None and op.kind is not m.Wait and not op.sites
+            node.record_latency(now_ms - item.sent_ms, is_typical)
+            if op is None:
+                self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
+                self._updates.learn(now_ms, node, message, tag)
+                continue
+            op.open.remove(item)
+            if op.kind is m.Wait:
+                self._waits.on_response(now_ms, op, message)
+                continue
+            if type(message) is m.Failed:
+                if message.code == m.OVERLOADED:
+                    self._written.suspend(now_ms)
+                    if item.flags:
+                        self._direct.rejected()
+                self._retries.on_failed(now_ms, op, node, message)
+            elif isinstance(message, RESPONSES[op.kind]):
+                if item.flags:
+                    if self._direct.on_response(now_ms, item, message):  # type: ignore[arg-type]
+                        self._router.route(now_ms, op, direct=False)
+                else:
+                    op.coordinator = node.name
+                    self._operations.end(now_ms, op, response=message)
+                    if op.kind is m.Ring and self._is_newer(op):
+                        self._updates.learn(now_ms, node, message, tag)  # a scan needs its nodes
+            else:
+                self._operations.stats["malformed"] += 1
+                op.uncertain = op.uncertain or op.kind is m.Put
+                self._retries.back_off(now_ms, op, 0)
+
+    def _is_newer(self, op: Op) -> bool:
+        """Whether a finished RING operation has returned a later version of the client's ring."""
+        ring = self._discovery.ring
+        return ring is not None and not op.params.site and op.response.version > ring.version
+
+    def from_other_ring(
+        self, now_ms: int, node: NodeState, ring: RingId, responses: list[Any]
+    ) -> None:
+        """Avoid a node of another ring, and process only its rejections."""
+        self._others.report(now_ms, node, ring)
+        node.outside(now_ms)
+        self.process(now_ms, node, [x for x in responses if type(x) is m.Failed], b"")
+        self._updates.check_recreated(now_ms, node, max((x.req for x in responses), default=0))
+
+
+def decode_responses(frame: bytes, tag: bytes) -> tuple[bytes, str, list[Any]]:
+    """Return a frame's tag, sender and messages. Another ring may only say which it is."""
+    try:
+        sender, _, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
+    except Malformed as error:
+        if error.reason != "cluster":
+            raise
+        sender, _, _, messages = frames.decode_frame(frame, b"", m.TO_CLIENT)
+        if tag != NO_TAG and not any(type(x) in (m.RingIs, m.OtherRing) for x in messages):
+            raise
+        tag = frames.frame_tag(frame)
+    return tag, sender, messages

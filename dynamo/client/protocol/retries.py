@@ -1,0 +1,141 @@
+"""Decides whether and when an operation is tried again after a rejection or an attempt's timeout.
+
+To avoid adding to an overload, only one request in ten is retried after load shedding or while the
+node is serving other requests. Batches wait instead (see `batch`).
+"""
+
+from __future__ import annotations
+
+import random
+
+from dynamo.client.protocol import outcomes
+from dynamo.client.protocol.budget import RETRIES, Budget
+from dynamo.client.protocol.deadlines import Deadlines
+from dynamo.client.protocol.degrading import Degradation
+from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.router import RequestRouter
+from dynamo.client.protocol.selection import NodeSelector
+from dynamo.client.protocol.wheel import TimerQueue
+from dynamo.core.base import messages as m
+
+BACKOFF_MS_MIN, BACKOFF_MS_MAX = 10, 200
+
+
+class Retries:
+    """The retry policy, with its backoff and budget."""
+
+    def __init__(
+        self,
+        *,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        timers: TimerQueue,
+        router: RequestRouter,
+        selector: NodeSelector,
+        degradation: Degradation,
+        deadlines: Deadlines,
+        rng: random.Random,
+    ) -> None:
+        self._operations = operations
+        self._discovery = discovery
+        self._timers = timers
+        self._router = router
+        self._selector = selector
+        self._degradation = degradation
+        self._deadlines = deadlines
+        self._rng = rng
+        self.budget = Budget(*RETRIES)
+
+    def on_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> None:
+        """Retry or fail an operation whose attempt a node has rejected."""
+        op.note(now_ms, node.name, f"refuses: {failed.text}")
+        lacks_site = op.kind is m.Ring and failed.code == m.INVALID
+        lacks_feature = lacks_site or outcomes.lacks_groups(op, failed)
+        if lacks_feature and self._selector.has_alternative(op, node):
+            op.tries += 1  # the node may be outdated or locked out, which only the others know
+            self._discovery.refresh(now_ms)
+            if not op.open:
+                self._router.route(now_ms, op, direct=False)
+            return
+        if outcomes.is_more_informative(failed, op.failure):
+            op.failure = (node, failed)
+        if failed.maybe_applied:
+            op.uncertain = True
+        if op.may_degrade and self._on_degradable_failed(now_ms, op, node, failed):
+            return
+        if failed.code == m.BAD_CONTEXT and _is_overwrite(op):
+            op.context, op.failure = b"", None  # from before a switch; it only saves a round trip
+            op.asked.remove(node)
+            self._router.route(now_ms, op)
+            return
+        if failed.code not in outcomes.RETRIED or (op.is_optional and failed.code == m.UNAVAILABLE):
+            self._operations.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
+            return
+        if failed.code in outcomes.ELSEWHERE:
+            op.asked.remove(node)  # not counted as an attempt: common while a ring starts
+            if failed.code == m.NOT_A_MEMBER:
+                node.outside(now_ms)
+                self._discovery.refresh(now_ms)
+            else:
+                node.failed(now_ms)
+        elif failed.code == m.OVERLOADED and op.batch_entry is not None:
+            op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
+        elif failed.code == m.OVERLOADED and op.kind is m.Put and op.flags & m.EDIT:
+            op.asked.remove(node)  # any other replica would only forward it here
+        self.back_off(now_ms, op, failed.retry_after_ms)
+
+    def _on_degradable_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> bool:
+        """Continue without a backoff if a node lacks a quorum. Return whether that is the case."""
+        if failed.code == m.NO_REPLICA:
+            if self._degradation.has_untried_replica(op):
+                self._router.route(now_ms, op)
+            else:
+                op.failure = node, failed
+                self._operations.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
+            return True
+        if op.flags & m.DEGRADE or failed.code not in (m.UNAVAILABLE, m.TIMED_OUT):
+            return False
+        self._degradation.probe(now_ms, op)
+        self._router.route(now_ms, op, direct=False)
+        return True
+
+    def on_timeout(self, now_ms: int, op: Op) -> None:
+        """Handle a timed-out attempt: avoid the node, and retry if attempts remain."""
+        alive = all(item.node.responded_ms > item.sent_ms for item in op.open)
+        for item in op.open:
+            op.note(now_ms, item.node.shown, "is silent")
+            if item.sent and item.node.responded_ms <= item.sent_ms and not item.node.avoided:
+                item.node.silent(now_ms)
+                self._discovery.refresh(now_ms)
+        if op.may_degrade and self._degradation.on_timeout(now_ms, op):
+            self._router.route(now_ms, op, direct=False)
+            return
+        is_waiting = op.sites and op.open[-1].node.responded_ms > op.open[-1].sent_ms
+        if len(op.asked) < op.tries and not (is_waiting or (alive and self._skips_retry())):
+            self._router.route(now_ms, op)
+        else:
+            self._timers.add(op, op.deadline_ms)
+
+    def back_off(self, now_ms: int, op: Op, at_least_ms: int) -> None:
+        """Retry on another node after a backoff, unless an attempt is open or none is left."""
+        if op.open:
+            return
+        step = min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
+        due_ms = now_ms + max(at_least_ms, int(step * self._rng.uniform(0.5, 1.0)), 1)
+        over = len(op.asked) >= op.tries or due_ms >= op.deadline_ms
+        if over or (at_least_ms and op.batch_entry is None and self._skips_retry()):
+            self._deadlines.expire(now_ms, op)
+        else:
+            self._timers.add(op, due_ms)
+
+    def _skips_retry(self) -> bool:
+        """Whether to skip a retry because the retry budget is exhausted."""
+        self._operations.stats["retries_spared"] += (spared := not self.budget.spend())
+        return spared
+
+
+def _is_overwrite(op: Op) -> bool:
+    """Whether this is a put that has a context although its caller has not read the key."""
+    return op.mode == m.AUTO and bool(op.context) and not op.flags & m.IF_SAME

@@ -1,0 +1,87 @@
+"""Decides how an operation proceeds whenever it needs a new attempt.
+
+It may have to wait for its key's queue, for probes or for a connection. Otherwise it takes the
+short path (`single_call`), goes to several replicas (`direct_reads`), or goes to one coordinator
+(`selection`).
+"""
+
+from __future__ import annotations
+
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.protocol.admission import Admission
+from dynamo.client.protocol.attempts import Attempts
+from dynamo.client.protocol.degrading import Degradation
+from dynamo.client.protocol.direct_reads import DirectReads
+from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.op import CLIENT, Op
+from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.selection import NodeSelector
+from dynamo.client.protocol.single_call import SingleCall
+from dynamo.client.protocol.waits import Waits
+from dynamo.client.protocol.wheel import TimerQueue
+from dynamo.core.base import messages as m
+
+
+class RequestRouter:
+    """Sends new operations and retries."""
+
+    def __init__(
+        self,
+        *,
+        operations: OperationTable,
+        timers: TimerQueue,
+        admission: Admission,
+        selector: NodeSelector,
+        attempts: Attempts,
+        direct: DirectReads,
+        single: SingleCall,
+        degradation: Degradation,
+        waits: Waits,
+        discovery: RingDiscovery,
+    ) -> None:
+        self._operations = operations
+        self._timers = timers
+        self._admission = admission
+        self._selector = selector
+        self._attempts = attempts
+        self._direct = direct
+        self._single = single
+        self._degradation = degradation
+        self._waits = waits
+        self._discovery = discovery
+
+    def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
+        """Send the operation to the best node, or hold it until that node is reachable.
+
+        It may be a `direct` read, and it may take the short path if it is new and `alone`.
+        """
+        if op.blocked_on is not None:
+            op.stop_waiting()
+        if op.kind is m.Wait:
+            self._waits.route(now_ms, op)
+            return
+        if op.partition < 0 and not self._admission.admit(now_ms, op):
+            return
+        if op.ticket is not None and not self._operations.queues.admits(op):
+            self._timers.add(op, op.started_ms + (op.deadline_ms - op.started_ms) // 2)
+            op.note(now_ms, CLIENT, "waits for its other calls on the key")
+            return
+        if op.may_degrade and not self._degradation.prepare(now_ms, op):
+            self._timers.add(op, now_ms + 1)
+            return
+        if alone and self._single.begin(now_ms, op):
+            return
+        try:
+            node = self._selector.pick(now_ms, op)
+        except ConfigurationError as error:
+            self._operations.end(now_ms, op, error=error)
+            return
+        if node.blocked_ms > now_ms:
+            self._attempts.wait_for_node(now_ms, op, node)
+            return
+        if op.sent:
+            self._operations.stats["retries"] += 1
+        direct = direct and op.kind is m.Get and not (op.sent or self._discovery.via)
+        if not (direct and self._direct.ask(now_ms, op)):
+            self._attempts.add(now_ms, op, node)
+        self._attempts.start_timer(now_ms, op, node)
