@@ -7,6 +7,12 @@ The function should be commutative, associative and idempotent. Otherwise, clien
 same siblings concurrently or in a different order get different results.
 `dynamo.testing.check_merge` searches for counterexamples. Some functions here depend on the order
 by design: `newest`, and `union` and `intersection` for list order and conflicting dict values.
+
+With `always_available`, `modify` may start from its default or from a stale value, and the result
+becomes a sibling of the real record. A function that keeps only one sibling can then erase the
+record. Give such a function the attribute `discards_siblings = True`, so that `modify` requires a
+quorum. That already applies to `newest`, `greatest`, `longest`, `intersection`, `max` and `min`,
+also inside `by_field`, but not when your own function calls them.
 """
 
 from __future__ import annotations
@@ -44,7 +50,12 @@ __all__ = [
 
 
 class _Newest:
-    """Last write wins, by the nodes' timestamps. The other concurrent values are discarded."""
+    """Last write wins, by the nodes' timestamps. The other concurrent values are discarded.
+
+    With this function, `modify` needs a quorum even with `always_available`.
+    """
+
+    discards_siblings = True
 
     def __call__(self, siblings: Sequence[T]) -> T:
         return siblings[0]
@@ -83,7 +94,8 @@ def union(siblings: Sequence[Any]) -> Any:
 def intersection(siblings: Sequence[Any]) -> Any:
     """Keep the elements common to all lists, sets or dicts. Removals win; additions may be lost.
 
-    List order and dict values come from the newest sibling.
+    List order and dict values come from the newest sibling. With this function, `modify` needs a
+    quorum even with `always_available`.
     """
     kind = _kind(siblings, "intersection")
     first, *others = siblings
@@ -96,7 +108,8 @@ def intersection(siblings: Sequence[Any]) -> Any:
 def greatest(by: Callable[[Any], Any]) -> Merge:
     """Keep the value with the greatest `by(value)`: `greatest(lambda user: user["changed"])`.
 
-    All clients break ties in the same way.
+    All clients break ties in the same way. The other values are discarded, so `modify` needs a
+    quorum even with `always_available`.
     """
     return _Made(_greatest, by)
 
@@ -106,7 +119,7 @@ def _greatest(by: Callable[[Any], Any], siblings: list[Any]) -> Any:
 
 
 def longest(siblings: Sequence[Any]) -> Any:
-    """Keep the longest value. All clients break ties in the same way."""
+    """Keep the longest value, like `greatest(len)`."""
     return greatest(len)(list(siblings))
 
 
@@ -114,7 +127,8 @@ def by_field(fields: Mapping[str, Merge], others: Merge = raise_) -> Merge:
     """Dicts, dataclasses or Structs, merged field by field: `by_field({"tags": union})`.
 
     `others` merges the fields that are not named: by default they must agree, or the caller gets a
-    ConflictError. A field that only some of the values have is merged among those.
+    ConflictError. A field that only some of the values have is merged among those. If any of the
+    functions discards values, `modify` needs a quorum even with `always_available`.
     """
     return _Made(_by_field, fields, others)
 
@@ -131,6 +145,18 @@ def _by_field(fields: Mapping[str, Merge], others: Merge, siblings: list[Any]) -
         for name, items in held.items()
     }
     return with_fields(siblings[0], merged)
+
+
+def discards_siblings(merge: Merge | None) -> bool:
+    """Whether a merge function is known to drop one sibling's data in favour of another's."""
+    if getattr(merge, "discards_siblings", False):
+        return True
+    if isinstance(merge, partial):
+        if merge.func is _by_field:
+            fields, others = merge.args
+            return any(map(discards_siblings, (*fields.values(), others)))
+        return discards_siblings(merge.func)
+    return merge in (_greatest, longest, intersection, max, min)
 
 
 def _kind(siblings: Sequence[Any], name: str) -> type:

@@ -1,11 +1,13 @@
 """`always_available=True` on simulated rings: what degrades, what does not, and how fast."""
 
 import pickle
+from functools import partial
 
 import pytest
 
 import dynamo
 import dynamo.sim
+from dynamo import merge
 from dynamo.client.causality.context import Context
 
 KEYS = [f"cart:{number}" for number in range(40)]
@@ -250,6 +252,44 @@ def test_a_degraded_modify_raises_with_merge_newest(three):
     with pytest.raises(dynamo.QuorumUnavailable):
         kv.bucket("default", merge=dynamo.merge.newest).modify("cart", append("jam"), [])
     assert kv["cart"] == ["tea"]
+
+
+def first(siblings):
+    return siblings[0]
+
+
+first.discards_siblings = True
+DISCARDING = [
+    merge.greatest(len),
+    pickle.loads(pickle.dumps(merge.greatest(len))),
+    pickle.loads(pickle.dumps(merge.newest)),
+    merge.longest,
+    merge.intersection,
+    max,
+    partial(min, key=len),
+    first,
+    merge.by_field({"tags": merge.union, "name": merge.newest}),
+    merge.by_field({}, others=merge.longest),
+    merge.by_field({"address": merge.by_field({"city": merge.greatest(len)})}),
+]
+
+
+def test_modify_does_not_degrade_with_a_merge_function_that_discards_siblings(five):
+    kv = five.cut().small
+    for function in DISCARDING:
+        bucket = kv.bucket("default", merge=function)
+        for key in five.none, five.one:
+            for view, given in (kv, function), (bucket, None), (bucket, merge.union):
+                with pytest.raises(dynamo.QuorumUnavailable):
+                    view.modify(key, append("jam"), [], merge=given)
+    five.heal()
+    assert five.strict[five.none] == five.strict[five.one] == ["tea"]
+
+
+def test_modify_degrades_with_a_merge_function_that_keeps_all_siblings(three):
+    kv = alone(three)
+    for function in merge.union, merge.by_field({"tags": merge.union}), lambda carts: carts[0]:
+        assert kv.modify("cart", append("jam"), [], merge=function)[-1] == "jam"
 
 
 def test_a_degraded_read_does_not_write_its_merge_back(three):

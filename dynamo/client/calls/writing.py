@@ -328,8 +328,8 @@ def modify(
         return calls.coder.encode(key, changed[0]), 0
 
     params, flags = calls.put_params(options), calls.conditional_availability
-    # `newest` would discard the values that a degraded read could not see.
-    if not flags and merges.newest not in (chosen, calls.merge):
+    # A merge must not discard the values that a degraded read could not see.
+    if not (flags or merges.discards_siblings(chosen) or merges.discards_siblings(calls.merge)):
         # Without the option, MODIFY only makes errors suggest it.
         could_help = calls.availability or is_degradable(params.w, params.flags)
         flags = calls.availability | m.MODIFY if could_help else 0
