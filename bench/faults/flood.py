@@ -159,7 +159,7 @@ class Flood:
     def run(self) -> None:
         plan = self.plan
         while self.session.ring is None:  # connect before measuring
-            self.session._discovery.start(now_ms())
+            self.session.discovery.start(now_ms())
             self._turn(0.01)
         due = plan.began
         end = plan.began
