@@ -90,7 +90,9 @@ class AckChecker:
         """Check a response that a node is about to send to a client."""
         if not isinstance(message, m.PutOk) or (client, message.req) not in self._puts:
             return
-        world, site = self._world, self._world.network.site_of(node)
+        world = self._world
+        node = world.clones.names.get(node, node)
+        site = world.network.site_of(node)
         write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
         # With fallback nodes, a coordinator may not learn of a new N.
@@ -162,7 +164,8 @@ class AckChecker:
                 if len(disks) >= w:
                     return disks
         for alias, host in world.clones.hosts.items():
-            if host.node is not None and has_put(host.disk):
+            is_local = world.network.site_of(world.clones.names[alias]) == site
+            if is_local and host.node is not None and has_put(host.disk):
                 disks.append(alias)
         return disks
 

@@ -40,6 +40,7 @@ class ClonesView(Protocol):
     """See `cluster.clones.Clones`."""
 
     hosts: dict[str, Host]
+    names: dict[str, str]
     fronts: dict[str, str]
 
     def serve(self, name: str) -> bool: ...

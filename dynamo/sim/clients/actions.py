@@ -128,8 +128,11 @@ def auto(client: SimClient) -> Lane:
 def storm(client: SimClient) -> Lane:
     put = yield from client.replace(full(f"storm{client.world.now_ms // STORM_MS}"))
     write, siblings = put.write, put.known.payloads if put.known else []
-    if client.world.faultless and (
-        put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
+    is_patient = not (client.habit.hasty or client.habit.varied)
+    if (
+        client.world.faultless
+        and is_patient
+        and (put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX)
     ):
         text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
         client.oracle.accuse("I23", write.key, text)

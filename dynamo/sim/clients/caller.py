@@ -91,7 +91,8 @@ class Caller:
         for node, messages in outgoing if self.site else ():
             # Any seed may be asked for the ring.
             is_request = any(type(message) is not m.Ring for message in messages)
-            if is_request and self.world.network.site_of(node) != self.site:
+            name = self.world.clones.names.get(node, node)  # a clone is in the site of its original
+            if is_request and self.world.network.site_of(name) != self.site:
                 text = f"{self.name} of the site {self.site} sends {node} {messages}"
                 self.world.oracle.accuse("I25", b"", text)
         return outgoing

@@ -315,7 +315,7 @@ class SimClient(Caller):
     def take_outgoing(self) -> list[tuple[str, list[Message]]]:
         frames = super().take_outgoing()
         for node, messages in frames:
-            if self.habit.via not in ("", node):
+            if self.habit.via not in ("", self.world.clones.names.get(node, node)):
                 self.oracle.accuse("I21", b"", f"{self.name} bypasses its via node to ask {node}")
             for message in messages:
                 if isinstance(message, m.Put):
