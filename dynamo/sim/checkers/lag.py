@@ -44,6 +44,8 @@ class LagChecker(Checker):
                 self._check(names, source, target, asked_ms - lag_ms)
 
     def _check(self, reporters: list[str], source: str, target: str, since_ms: int) -> None:
+        if since_ms <= self.world.thawed_ms:
+            return  # a node cannot measure the time for which its clock was stopped
         acknowledged = self.world.acks.acknowledged
         at = self._checked.get((source, target), 0)
         while at < len(acknowledged) and (ack := acknowledged[at]).at_ms < since_ms:
