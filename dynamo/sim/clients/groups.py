@@ -72,7 +72,7 @@ def read_range(client: SimClient) -> Lane:
         query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
     )
     if client.habit.always_available:  # at the default R, which must not degrade
-        calls = SimulatedBucket(client).calls
+        calls = SimulatedBucket(client, can_vary=False).calls
         calls.group_prefix = query.head
         walk = calls.range(span, query.limit, ReadArgs(pr="quorum"))
     began_ms = world.now_ms

@@ -42,8 +42,10 @@ class SimulatedBucket:
     Values are lists of elements.
     """
 
-    def __init__(self, client: SimClient, kind: type[SimulatedCalls] = SimulatedCalls) -> None:
-        habit = client.call_profile()
+    def __init__(
+        self, client: SimClient, kind: type[SimulatedCalls] = SimulatedCalls, can_vary: bool = True
+    ) -> None:
+        habit = client.call_profile() if can_vary else client.habit
         levels = habit.levels if habit.varied and kind is SimulatedCalls else OWN_LEVELS
         options = Options(
             w=levels.w,

@@ -43,7 +43,8 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     walk = ScanWalk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
     if client.habit.always_available or client.habit.via:  # the default R must not degrade
-        walk = SimulatedBucket(client).calls.scan_full_keys(prefix, None, None, False)
+        calls = SimulatedBucket(client, can_vary=False).calls
+        walk = calls.scan_full_keys(prefix, None, None, False)
     scanned: list[bytes] = []
     try:
         while not walk.complete:
