@@ -251,7 +251,7 @@ class TombstoneGC:
         proofs = {}
         for partition, known in self._expiry_index.partitions.items():
             if known.ends_wall_ms <= wall_ms and self._leads(partition):
-                proofs[partition] = ownerships[partition], number, self._marks.floor(partition) + 1
+                proofs[partition] = ownerships[partition], number, self._marks.next_mark(partition)
                 if len(proofs) >= SWEEP_PARTITIONS_MAX:
                     break
         return proofs
@@ -273,6 +273,8 @@ class TombstoneGC:
 
     def _conclude(self, sweep: _Sweep, now_ms: int) -> None:
         ownerships = self._cluster.table.ownerships
+        for partition, (_, _, mark) in sweep.partition_ids.items():
+            self._marks.record_completed(partition, mark)
         clean = {
             partition: proof
             for partition, proof in sweep.partition_ids.items()
@@ -311,8 +313,12 @@ class TombstoneGC:
                 raise Malformed("SWEEP asks for [arc, ver, phase, mark]")
             if not 0 <= row[0] < self._config.partitions:
                 raise Malformed("SWEEP names an unknown partition")
+        self._marks.on_sweep(sender, message)
         if message.people != self._members_hash():
             blocked = [[row[0], OTHER_MEMBERSHIP, 0] for row in message.arcs]
+            for partition, _, _, mark in message.arcs:  # this response also completes the sweep
+                if mark > self._marks.floor(partition):
+                    self._marks.record_sweep(partition, mark)
         else:
             blocked = self._check_partitions(sender, message.req, message.arcs)
         # Sync first: otherwise a power failure could restore a hint that was reported as gone.
@@ -491,6 +497,7 @@ class TombstoneGC:
 
     def _purge(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.merge(f"c/{partition}", [mark])  # Y5
+        self._marks.record_completed(partition, mark)
         for storage_key in rows:
             record = self._replica.record(storage_key)
             self._deletions.record_purge(storage_key, record[CHECKSUM_BYTES:])

@@ -103,15 +103,15 @@ class DeletionLog:
 
     # --- removed nodes and watched partitions
 
-    def follow(self) -> None:
-        """Track newly removed nodes and partitions that this node has stopped owning."""
+    def follow(self) -> bool:
+        """Track removed nodes and this node's partitions. Return whether a removal is new."""
         cluster = self._cluster
         seen = (
             cluster.membership_version + cluster.table.changes,
             self._replica.identity.synced_partitions,
         )
         if seen == self._seen:
-            return
+            return False
         self._seen = seen
         removed = {
             name
@@ -119,7 +119,8 @@ class DeletionLog:
             if desired.status == REMOVED and not desired.flags & DISCARD and name != cluster.name
         }
         held = self._synced_mask() if removed else 0
-        for name in sorted(removed - self._watches.keys()):
+        newly_removed = sorted(removed - self._watches.keys())
+        for name in newly_removed:
             self._begin(name, held if name in self._members else 0)
         for name, watch in list(self._watches.items()):
             if name not in removed:
@@ -130,6 +131,7 @@ class DeletionLog:
                 self._lose(name, watch, watch.partition_mask & ~held)
         self._members = self._member_names()
         self._drop_unwatched()
+        return bool(newly_removed)
 
     def _synced_mask(self) -> int:
         """Return a bit mask of the partitions that this node owns and has synced."""

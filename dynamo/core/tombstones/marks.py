@@ -13,9 +13,14 @@ Invariant
       replicas. A removed node first asks which keys were deleted (see `returning`).
 
 A removed node may start a handover before it learns of the collection, so OFFER carries its last
-sweep for the replicas to check. That differs from `floor`, the lower bound for new marks, which on
-a late joiner exceeds all existing marks. Collections from before a node joined are recorded at its
-first start (`_before`) and do not count as missed.
+*completed* sweep for the replicas to check: one to which every member responded. Nodes that are cut
+off also start sweeps and respond to each other's, with marks that the rest of the ring never sees
+and may use for a collection. Those count only toward `floor`, the lower bound for new marks, which
+on a late joiner exceeds all existing marks. Collections from before a node joined are recorded at
+its first start (`_before`) and do not count as missed.
+
+Releases up to 0.5.0 report incomplete sweeps as well. In case a removed node runs one of them, the
+members skip `REMOVAL_GAP` marks after a removal.
 
 Every member responds before a purge, so an intact disk's marks are never below the cluster's. A
 joining node starts `AHEAD` above them, because a node that does not yet know it may be running a
@@ -33,16 +38,22 @@ from __future__ import annotations
 
 import msgspec
 
+from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.deletions import DeletionLog, collected
 
 AHEAD = 1_000
+REMOVAL_GAP = 10 * AHEAD
 MARK_MAX = 1 << 40
 KEY = b"swept/"
+COMPLETED = b"sweep completed/"
+HAS_COMPLETED = b"sweep completed"  # absent in stores of releases up to 0.5.0
+AFTER_REMOVAL = b"swept after removal"
 BEFORE = b"swept before"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -58,9 +69,14 @@ class SweepMarks:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
-        self._swept: dict[int, int] = {}
-        for key, mark in context.store.scan(META, KEY, KEY + b"\xff" * 3):
-            self._swept[int.from_bytes(key[len(KEY) :], "big")] = int.from_bytes(mark, "big")
+        self._swept = self._load(KEY)
+        self._completed = self._load(COMPLETED)
+        if context.store.get(META, HAS_COMPLETED) is None:
+            context.store.put(META, HAS_COMPLETED, b"")
+            for partition, mark in self._swept.items():
+                self.record_completed(partition, min(mark, collected(self._cluster, partition)))
+        self._latest: dict[str, m.Sweep] = {}  # by leader
+        self._after_removal = int.from_bytes(context.store.get(META, AFTER_REMOVAL) or b"", "big")
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
         before = context.store.get(META, BEFORE)
@@ -79,6 +95,19 @@ class SweepMarks:
         trust = self._replica.trust
         trust.may_have_missed_gc = bool(self._swept or (self._base and trust.has_new_actors))
 
+    def _load(self, prefix: bytes) -> dict[int, int]:
+        return {
+            int.from_bytes(key[len(prefix) :], "big"): int.from_bytes(mark, "big")
+            for key, mark in self._store.scan(META, prefix, prefix + b"\xff" * 3)
+        }
+
+    def _save(self, prefix: bytes, partition: int, mark: int) -> None:
+        self._store.put(META, prefix + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
+
+    def next_mark(self, partition: int) -> int:
+        """The mark for a sweep that this node leads."""
+        return max(self.floor(partition), self._after_removal) + 1
+
     def floor(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
         return max(self._base, self._swept.get(partition, 0), self._above.get(partition, 0))
@@ -88,13 +117,33 @@ class SweepMarks:
         self._above[partition] = max(mark, self._above.get(partition, 0))
 
     def last_sweep(self, partition: int) -> int:
-        """The mark of the latest sweep that this disk took part in, or 0."""
-        return max((self._before or {}).get(partition, 0), self._swept.get(partition, 0))
+        """The mark of the latest completed sweep that this disk took part in, or 0."""
+        return max((self._before or {}).get(partition, 0), self._completed.get(partition, 0))
 
     def record_sweep(self, partition: int, mark: int) -> None:
         """Persist a sweep's mark before responding to it."""
         self._swept[partition] = mark
-        self._store.put(META, KEY + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
+        self._save(KEY, partition, mark)
+
+    def record_completed(self, partition: int, mark: int) -> None:
+        """Persist that this disk has missed no collection up to a mark."""
+        if mark > self._completed.get(partition, 0):
+            self._completed[partition] = mark
+            self._save(COMPLETED, partition, mark)
+
+    def on_sweep(self, leader: str, sweep: m.Sweep) -> None:
+        """Record the leader's previous sweep as completed, if this one shows that it was.
+
+        A leader abandons a sweep only when it restarts or the membership changes.
+        """
+        previous = self._latest.get(leader)
+        if previous is not None and previous.req >> REQUEST_ID_BITS == sweep.req >> REQUEST_ID_BITS:
+            if sweep.req <= previous.req:
+                return
+            if sweep.people == previous.people:
+                for partition, _, _, mark in previous.arcs:
+                    self.record_completed(partition, mark)
+        self._latest[leader] = sweep
 
     def _forget_all(self) -> None:
         """Forget all sweeps, because rows from before them may have reappeared on this disk.
@@ -104,6 +153,8 @@ class SweepMarks:
         self._base, self._new, self._before = 1, False, {}
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         self._store.put(META, BEFORE, _encode([]))
+        self._store.delete_range(META, COMPLETED, COMPLETED + b"\xff" * 3)
+        self._completed.clear()
         for partition in range(self._cluster.table.partitions):
             self.record_sweep(partition, 0)
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
@@ -111,7 +162,8 @@ class SweepMarks:
     def run(self) -> None:
         """Withdraw partitions that missed a collection, after startup checks or removal."""
         cluster, replica = self._cluster, self._replica
-        self._deletions.follow()
+        if self._deletions.follow():
+            self._skip_marks()
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
@@ -136,9 +188,15 @@ class SweepMarks:
         cluster.newly_collected.clear()
         self._settled = True
 
+    def _skip_marks(self) -> None:
+        """Make later sweeps exceed any that a removed node may have started."""
+        known = (mark.number for mark in self._cluster.collected.values())
+        self._after_removal = max((self._base, *self._swept.values(), *known)) + REMOVAL_GAP
+        self._store.put(META, AFTER_REMOVAL, self._after_removal.to_bytes(8, "big"))
+
     def _note_before(self) -> None:
-        collected = self._cluster.collected.items()
-        self._before = {int(partition): mark.number for partition, mark in collected}
+        marks = self._cluster.collected.items()
+        self._before = {int(partition): mark.number for partition, mark in marks}
         self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
 
     def _on_missed_collection(self, partition: int, mark: int) -> None:
@@ -153,6 +211,7 @@ class SweepMarks:
             self.raise_floor(partition, mark + AHEAD)
         elif not self._settled and self._has_others(partition):
             self._quarantine(partition)
+            self.record_completed(partition, mark)
         elif self._settled and not self._replica.trust.lacks_quorum:
             return  # a running member took part in the sweep; check again next time
         self.record_sweep(partition, mark)
@@ -174,7 +233,7 @@ class SweepMarks:
 
     def mark_checked(self, partition: int) -> None:
         """Mark a partition's remaining rows as safe to hand over."""
-        self.record_sweep(partition, self.missed.pop(partition))
+        self.record_completed(partition, self.missed.pop(partition))
         self._cluster.turn.sync = True
 
     def _quarantine(self, partition: int) -> None:
