@@ -13,10 +13,12 @@ the list of their disk ids. The delay lets other members of an existing ring res
 There is no leader. Several founders may create the ring concurrently, because they compute the same
 ownership table (R1), and their ring ids overlap (G6).
 
-Invariant
+Invariants
   G8  At most one ring exists unless every founder has lost its disk. Each ring id has a disk id of
       each founder, so a founder that has only ever had one disk is in all of them. This does not
       depend on timing.
+  G9  A founder or initial member that has recorded `other_site_seeds` outside its store creates no
+      ring. All of them are in the first site, and so can lose their disks together.
 
 A node count would not be safe, because six nodes that expect three can form two rings. Nor would a
 majority of the founders: two that lost their disks could form a ring without the third.
@@ -36,6 +38,18 @@ from dynamo.core.cluster.lineage import Lineage
 KEY = b"disk id"  # in RING
 ROUNDS = 4  # gossip rounds
 FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
+SITE_SEEDS_MAX = 8  # per site
+
+
+def other_site_seeds(cluster: ClusterState) -> list[str]:
+    """Return the peer addresses of members that keep the ring if its first site is lost (G9)."""
+    members, sites = cluster.table.members, cluster.sites
+    return [
+        f"{members[name].host}:{members[name].peer_port}"
+        for site, names in sites.split(cluster.table.names).items()
+        if site != sites.first
+        for name in names[:SITE_SEEDS_MAX]
+    ]
 
 
 class Bootstrap:

@@ -18,6 +18,8 @@ may reject a change, which then has no effect.
     cut N...       cut these nodes off for a while, so that operators commit on both sides
     destroy        lose all machines of a site permanently, and remove the site by force
     wipe           lose all disks of a site; its nodes restart empty
+    rebuild        `wipe`, while the site is cut off
+    expel-site     cut a site off and remove it by force; it returns after `weight` runs
 
 Simultaneous steps through different nodes model uncoordinated operators, possibly on opposite sides
 of a network partition.
@@ -106,7 +108,7 @@ class Operator:
             return [("clear", {})]
         site = {"site": self._step.site} if self._step.site else {}
         stages: list[dict[str, Any]]
-        if verb == "destroy":
+        if verb in ("destroy", "expel-site"):
             stages = [{"verb": "remove", "force": True, **site}]
         elif verb in ("join", "replicas"):
             outside = [x for x in names if verb == "join" or self._world.census.status(x) == OUT]
@@ -222,6 +224,8 @@ class StepRunner:
             "cut": self._cut,
             "destroy": self._destroy,
             "wipe": self._wipe,
+            "rebuild": self._wipe,
+            "expel-site": self._isolate_site,
         }
         began_ms = world.now_ms
         for step in steps:
@@ -237,7 +241,7 @@ class StepRunner:
         wait_ms = 0
         # Operators consider a node lost only once no peer hears from it.
         config = self._world.config
-        if step.verb in ("remove", "replace", "expel", "destroy"):
+        if step.verb in ("remove", "replace", "expel", "destroy", "expel-site"):
             wait_ms = 2 * config.suspicion_ms + 3 * config.probe_ms
         if step.verb in ("remove", "replace", "expel"):
             copies = self._limits.copies(self._world.network.site_of(step.names[0]))
@@ -388,10 +392,35 @@ class StepRunner:
         world = self._world
         if self._limits.lose_site(step.site):
             world.mark("site wiped")
-            for name in world.network.in_site(step.site, world.hosts):
+            names = tuple(world.network.in_site(step.site, world.hosts))
+            for name in names:
                 world.wipe(name)
                 world.at(world.now_ms + DOWN_MS, world.start, name)
+            if step.verb == "rebuild":
+                world.mark("site rebuilt while cut off")
+                self._cut(step._replace(names=names))
         return False
+
+    def _isolate_site(self, step: Step) -> bool:
+        """Cut a site off. Each of its restarts begins sweeps that cannot complete."""
+        world = self._world
+        if not self._limits.lose_site(step.site):
+            return False
+        names = tuple(world.network.in_site(step.site, world.hosts))
+        self._cut(step._replace(names=names), EXPELLED_MS)
+        for number in range(1, step.weight):
+            world.at(world.now_ms + EXPELLED_MS * number // step.weight, self._restart, names)
+        if step.weight > 1:  # its clients would overwrite the values that must not return
+            links = across((names, list(world.clients)))
+            world.network.cut(links, False)
+            world.at(world.now_ms + EXPELLED_MS, self._reconnect, links)
+        return True
+
+    def _restart(self, names: tuple[str, ...]) -> None:
+        for name in names:
+            if not self._stopped and self._world.hosts[name].node is not None:
+                self._world.kill(name)
+                self._world.start(name)
 
     def _reconnect(self, links: list[tuple[str, str]]) -> None:
         if not self._stopped:

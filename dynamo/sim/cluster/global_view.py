@@ -14,7 +14,7 @@ import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster import ring
+from dynamo.core.cluster import bootstrap, ring
 from dynamo.core.cluster.items import (
     DISCARD,
     FORCED,
@@ -68,6 +68,8 @@ class GlobalView:
         # The initial owners.
         self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
+        # What each node keeps outside its disk, as in `server.site_seeds`.
+        self._site_seeds: dict[str, list[str]] = {}
         self.n_max = config.n  # the highest replication factor that the run may request
 
     def enlist(self, name: str) -> None:
@@ -108,6 +110,8 @@ class GlobalView:
             me = next(member for member in self.members if member.name == name)
         name = me.name
         founds = any(name == founder.name for founder in self.founders)
+        if self._site_seeds.get(name) and disk.peek(RING, b"confirmed") is None:
+            founds = False
         return Node(
             self._config,
             me,
@@ -122,6 +126,10 @@ class GlobalView:
 
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""
+        if node.turn.has_sites and node.cluster.confirmed:
+            self._site_seeds[node.name] = bootstrap.other_site_seeds(node.cluster)
+        if self.status(node.name) == REMOVED:
+            return False  # the members ignore its state
         news = False
         for partition, ownership in enumerate(node.cluster.table.ownerships):
             news |= self.table.adopt(partition, ownership)
