@@ -35,7 +35,7 @@ import re
 import socket
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
@@ -188,6 +188,18 @@ class Settings:
     listen: str = ""
     drain_ms: int = 0
     engine: str = "auto"
+    # Set if the node is configured to create the ring, and stores it on disk (see `site_seeds`).
+    site_seeds_file: Path | None = None
+
+    def as_joining(self, seeds: Sequence[str]) -> Settings:
+        """Return the settings of a node that joins through further seeds and creates no ring."""
+        return replace(
+            self,
+            members=[],
+            founders=(),
+            seeds=list(dict.fromkeys([*self.seeds, *seeds])),
+            ring_keys={} if self.members else self.ring_keys,
+        )
 
     def bound(self, advertised: Address) -> Address:
         """The address to bind for the client or peer port."""
@@ -245,6 +257,8 @@ def load(
             "ring, or set cluster.secret_file to its path. All nodes of a ring must share the "
             "same secret" + (". For a new ring, run: dynamo keys init DIR" if founders else "")
         )
+    has_seeds_file = (ring or node.name in founders) and node.durability != "memory"
+    seeds_file = (base / cluster.secret_file).with_name(f"{node.name}.seeds")
     return Settings(
         name=node.name,
         data_dir=base / (node.data_dir or node.name),
@@ -269,6 +283,7 @@ def load(
         listen=node.listen,
         drain_ms=node.drain_ms,
         engine=node.engine,
+        site_seeds_file=seeds_file if has_seeds_file else None,
     )
 
 

@@ -45,7 +45,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
-from dynamo.server import backup, logs, ports, rebuild
+from dynamo.server import backup, logs, ports, rebuild, site_seeds
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import ConfigError, Settings, load
@@ -135,7 +135,9 @@ def _serve_and_rebuild(settings: Settings, serve: Callable[[Settings, _Attempt],
     while True:
         attempt = _Attempt()
         try:
-            return serve(rebuild.effective_settings(settings), attempt)
+            return serve(
+                rebuild.effective_settings(site_seeds.effective_settings(settings)), attempt
+            )
         except StoreDamaged as error:
             rebuild.begin(settings.data_dir, error)
         except StoreCorrupt as error:
@@ -284,8 +286,10 @@ def _loop(
     }
 
     peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
+    seeds = site_seeds.SiteSeedsRecorder(settings, node)
 
     def between_turns(now_ms: int) -> bool:
+        seeds.poll()
         reclaimer.poll(now_ms)
         if store.engine == SQLITE:
             peers.poll(now_ms)

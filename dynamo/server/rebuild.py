@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -102,10 +101,4 @@ def effective_settings(settings: Settings) -> Settings:
     peers = _read(settings.data_dir)
     if not peers.rebuilding or settings.durability == "memory":
         return settings
-    return replace(
-        settings,
-        members=[],
-        founders=(),
-        seeds=list(dict.fromkeys([*settings.seeds, *peers.addresses])),
-        ring_keys={} if settings.members else settings.ring_keys,
-    )
+    return settings.as_joining(peers.addresses)

@@ -26,7 +26,20 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
             CRITICAL,
             nodes=rejected,
         )
-    for name in [name for name, reply in replies.items() if reply.get("sole_founder")]:
+    exposed = tuple(name for name, reply in replies.items() if reply.get("site_seeds_needed"))
+    if exposed:
+        seeds = ", ".join(f'"{peer}"' for peer in replies[exposed[0]]["site_seeds_needed"])
+        yield Finding(
+            f"the configuration of {join_words(exposed)} can create a ring, but the ring has "
+            "another site",
+            "on these nodes, remove [[members]], founders and bootstrap_expect, add "
+            f"[{seeds}] to seeds in [cluster], keep any zone in [node], and restart them one at "
+            "a time",
+            "if their site is rebuilt while the others are unreachable, it may start as an empty "
+            "ring and report existing keys as missing",
+            nodes=exposed,
+        )
+    for name in [x for x, reply in replies.items() if reply.get("sole_founder") and not exposed]:
         others = [
             member["peer"]
             for other, member in inputs.membership.members.items()

@@ -23,7 +23,7 @@ from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
-from dynamo.server.initial_keys import INITIAL_ADMIN
+from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
 from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
@@ -213,10 +213,18 @@ def write_joiners(
         )
         file.write_text(text, "utf-8")
     _check(directory, [*files], key_files)
+    is_local = is_loopback(known.me.host)
+    if is_local and known.members and known.key is None and not known.data_dir.exists():
+        load(join, {})  # creates the secret, so that all nodes can start in any order
     changes = [suggest.command("cluster join", member["name"], site=site) for member in members]
     if site not in (None, known.config.first_site) and f"f/{site}".encode() not in stored.rows:
         changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}"))
     _print_joiners(shell, files, known.key is not None, changes)
+    if site not in (None, known.config.first_site) and not is_local:
+        shell.notify(
+            "\nThen run `dynamo doctor`, and replace [[members]] in the first site's files as it "
+            "shows. Otherwise, that site may start as an empty ring after losing its machines."
+        )
     _warn_of_ports(shell, members)
 
 

@@ -110,6 +110,7 @@ class Identity(TypedDict):
     locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
     release_needed: NotRequired[str]  # the oldest release that is not locked out
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
+    site_seeds_needed: NotRequired[list[str]]  # of other sites, if its site could create a ring
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 
 
