@@ -99,9 +99,9 @@ class Deployment:
         self.start(*EU)
 
     def check_waits_then_recovers(self) -> None:
-        with pytest.raises((dynamo.OperationError, ConnectionError)):
-            with dynamo.connect(self.url, timeout=3) as kv:
-                kv.get("key")
+        errors = dynamo.OperationError, ConnectionError
+        with pytest.raises(errors), dynamo.connect(self.url, timeout=3) as kv:
+            kv.get("key")
         self.start(*US)
         with dynamo.admin.connect(self.url) as admin:
             assert admin.health(wait=60).ok

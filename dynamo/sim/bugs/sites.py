@@ -103,10 +103,11 @@ UNSENT_PUTS = _with_sites(
 )
 SITE_RETURNS = _with_sites(
     (3, 3),
-    load_ms=7_000,
+    load_ms=5_000,
+    think_ms=100,
     timeout_ms_max=300,
     background_timeout_ms=150,
-    weights={"churn": 1},
+    weights={"invalidate": 1, "churn": 1},
     steps=(Step(800, "expel-site", (), weight=20, site="eu"),),
 )
 FIRST_SITE_REBUILT = _with_sites(
