@@ -257,8 +257,6 @@ def load(
             "ring, or set cluster.secret_file to its path. All nodes of a ring must share the "
             "same secret" + (". For a new ring, run: dynamo keys init DIR" if founders else "")
         )
-    has_seeds_file = (ring or node.name in founders) and node.durability != "memory"
-    seeds_file = (base / cluster.secret_file).with_name(f"{node.name}.seeds")
     return Settings(
         name=node.name,
         data_dir=base / (node.data_dir or node.name),
@@ -283,7 +281,7 @@ def load(
         listen=node.listen,
         drain_ms=node.drain_ms,
         engine=node.engine,
-        site_seeds_file=seeds_file if has_seeds_file else None,
+        site_seeds_file=_seeds_file(node, cluster, base) if ring or node.name in founders else None,
     )
 
 
@@ -506,6 +504,12 @@ def _founders(cluster: ClusterSection, me: str) -> tuple[str, ...]:
     if min(cluster.n, count) < (needed := max(cluster.r, cluster.w)):
         raise ConfigError(f"r and w need at least {needed} founders, not {count}")
     return tuple(sorted(names))
+
+
+def _seeds_file(node: NodeSection, cluster: ClusterSection, base: Path) -> Path | None:
+    """A ring in memory has none, because it must form again after a full restart."""
+    file = (base / cluster.secret_file).parent / f"{node.name}.seeds"
+    return None if node.durability == "memory" else file
 
 
 def _is_ipv4(host: str) -> bool:
