@@ -20,6 +20,7 @@ from dynamo.sim.bugs import (
     available,
     clients,
     clones,
+    combinations,
     conditions,
     deletes,
     dots,
@@ -64,6 +65,7 @@ BUGS: dict[str, InjectedBug] = {
         slow_links,
         available,
         sites,
+        combinations,
     )
     for bug in module.bug.entries
 }

@@ -3,7 +3,7 @@
 invalidate  write a key, and later delete it as another process. If the call returns, a value that
             all replicas had must be gone at rest (I3), and a later one must stay (I1)
 empty       read a set, add an element as another process, and delete the set. If the call returns,
-            exactly the element that was read must be gone (I8)
+            the new element must stay. The other must be gone if the coordinator had both (I8)
 """
 
 from __future__ import annotations
@@ -95,10 +95,15 @@ def empty(client: SimClient) -> Lane:
         yield from run_flow(client, operations.read(calls, key), ops)
     if not ops[0].response or not ops[0].response.values:
         return
-    yield from add_element(client, key)
+    second = yield from add_element(client, key)
+    hosts = client.world.hosts
+    holders = client.world.acks.holders(second, hosts)
     removal = Write(key, client.new_uid(), 0, 0, True, True, client.world.now_ms)
     crdts.crdt_checker(client.world).note(key, crdts.RecordedUpdate(removal, -1, first.uid))
-    if (yield from _delete(client, calls, key, ops)):
+    if not (yield from _delete(client, calls, key, ops)) or second.attempts > 1:
+        return
+    coordinator = ops[1].response.acked[0]
+    if coordinator in holders and hosts[coordinator].lost_ms < second.begun_ms:
         client.world.mark("changed set deleted")
         writes = client.oracle.writes_of(key)[2:]
         removal.status, removal.frail = OK, any(write.frail for write in writes)
