@@ -128,14 +128,20 @@ def auto(client: SimClient) -> Lane:
 def storm(client: SimClient) -> Lane:
     put = yield from client.replace(full(f"storm{client.world.now_ms // STORM_MS}"))
     write, siblings = put.write, put.known.payloads if put.known else []
-    is_patient = not (client.habit.hasty or client.habit.varied)
-    if (
-        client.world.faultless
-        and is_patient
-        and (put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX)
-    ):
+    is_contended = put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
+    if is_contended and client.world.faultless and _are_ordered(client):
         text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
         client.oracle.accuse("I23", write.key, text)
+
+
+def _are_ordered(client: SimClient) -> bool:
+    """Whether all overwrites go to one coordinator, and none abandons its reservation."""
+    habits = [x.habit for x in client.world.clients.values() if isinstance(x, SimClient)]
+    return not any(
+        x.wandering or x.pinned or x.via or x.hasty or x.weights.get("quit")
+        for x in habits
+        if x.weights.get("storm")
+    )
 
 
 def crowd(client: SimClient) -> Lane:
