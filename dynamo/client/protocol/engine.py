@@ -225,17 +225,17 @@ class Engine:
                 self.discovery.start(now_ms)
                 op.note(now_ms, CLIENT, "asks for the ring first")
             else:
-                alone = len(operations.active) == 1 and self._is_settled(now_ms)
+                # On the short path, a response must affect nothing but its operation and its node.
+                alone = (
+                    len(operations.active) == 1
+                    and not (self.discovery.via or self._others.reports)
+                    and self.outage.silent_ms < 0
+                    and self.discovery.is_fresh(now_ms)
+                )
                 self._router.route(now_ms, op, True, alone)
                 if now_ms != self._submitted_ms and self.single.op is None:
                     self._submitted_ms = now_ms
                     self.discovery.refresh(now_ms, REFRESH_MS)
-
-    def _is_settled(self, now_ms: int) -> bool:
-        """Whether a response would affect nothing but its operation and its node."""
-        if self.discovery.via or self._others.reports or self.outage.silent_ms >= 0:
-            return False
-        return self.discovery.is_fresh(now_ms)
 
     def cancel(self, now_ms: int, op: Op) -> None:
         """Drop an abandoned operation without reporting it as completed."""

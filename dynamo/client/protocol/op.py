@@ -296,13 +296,13 @@ class Attempt:
     def message(self, now_ms: int, version: int, timeout_ms_max: int) -> Message:
         """Build the request for the ring at `version`, and mark the attempt as sent."""
         op = self.op
-        # An update that cannot have been applied is sent as a first attempt.
-        first = op is not None and op.at_most_once and not op.maybe_applied
-        self.sent = True
         self.sent_ms = now_ms
         if op is None:
+            self.sent = True
             return m.Ring(self.req, RING_TIMEOUT_MS, version)
-        attempt = 0 if first else op.sent
+        # An update that cannot have been applied is sent as a first attempt.
+        attempt = 0 if op.at_most_once and not op.maybe_applied else op.sent
+        self.sent = True  # only now, because it affects `maybe_applied`
         op.sent += 1
         return op.request(self.req, now_ms, version, timeout_ms_max, attempt, self.flags)
 

@@ -26,9 +26,8 @@ class Outbox:
 
     def add(self, op: Op | None, node: NodeState, flags: int = 0) -> Attempt:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
-        self.last_req += 1
-        item = Attempt(self.last_req, op, node, flags)
-        node.waiting[self.last_req] = item
+        self.last_req = req = self.last_req + 1
+        node.waiting[req] = item = Attempt(req, op, node, flags)
         node.outbox.append(item)
         self.nodes[node] = None
         return item
@@ -57,14 +56,15 @@ class Outbox:
                 cost = 64 + item.op.size if item.op is not None else 64
                 if batch and size + cost > FRAME_BYTES_MAX:
                     frames.append((node.address, batch))
+                    self.sent += len(batch)
                     batch, size = [], 0
                 message = item.message(now_ms, version, timeout_ms_max)
                 if self._site and type(message) is Ring and not message.site:
                     message = replace(message, site=self._site)
                 batch.append(message)
-                self.sent += 1
                 size += cost
             if batch:
                 frames.append((node.address, batch))
+                self.sent += len(batch)
                 node.note = UNANSWERED
         return frames
