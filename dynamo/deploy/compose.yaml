@@ -21,6 +21,7 @@ x-node: &node
   command: [dynamo, node, start]
   environment:
     DYNAMO_CLUSTER_SEEDS: dynamo
+    # After adding a second site, remove this and add that site to the seeds.
     DYNAMO_CLUSTER_BOOTSTRAP_EXPECT: "3"
     DYNAMO_CLUSTER_SECRET_FILE: /etc/dynamo/cluster.secret
     DYNAMO_NODE_KEY_FILE: /etc/dynamo/nodes.key

@@ -81,6 +81,7 @@ spec:
           env:
             - {name: DYNAMO_CLUSTER_SEEDS, value: dynamo-peers}
             # The founders are dynamo-0 to dynamo-2. Do not change this when scaling.
+            # After adding a second site, remove it and add that site to the seeds.
             - {name: DYNAMO_CLUSTER_BOOTSTRAP_EXPECT, value: "3"}
             - {name: DYNAMO_CLUSTER_SECRET_FILE, value: /etc/dynamo/cluster.secret}
             - {name: DYNAMO_NODE_KEY_FILE, value: /etc/dynamo/nodes.key}
