@@ -155,7 +155,7 @@ class SessionMiddleware:
         if session.modified or stored.is_dirty(session):
             cookie = await _run(bucket, stored.commit(session))
         if cookie is not Cookie.KEEP:
-            value = stored.key + self._expiry if cookie is Cookie.SET else "; Max-Age=0"
+            value = stored.cookie + self._expiry if cookie is Cookie.SET else "; Max-Age=0"
             headers.append((b"set-cookie", f"{self._name}={value}{self._attributes}".encode()))
         # Not every framework reports access, so any response for a live session may be personal.
         if session.accessed or stored.live or cookie is not Cookie.KEEP:

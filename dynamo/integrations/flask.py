@@ -92,7 +92,7 @@ class DynamoSessionInterface(SessionInterface):
             response.delete_cookie(name, **attributes)
         else:
             expires = self.get_expiration_time(app, session)
-            response.set_cookie(name, stored.key, expires=expires, **attributes)
+            response.set_cookie(name, stored.cookie, expires=expires, **attributes)
 
     def regenerate(self, session: DynamoSession) -> None:
         """Call `session.regenerate()`. Code written for Flask-Session uses this form."""

@@ -19,7 +19,7 @@ from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.conditional import Target, overtaken, put_if_same
 from dynamo.client.calls.edits import edit
 from dynamo.client.calls.responses import left_ms, response_of
-from dynamo.client.errors import CodecError
+from dynamo.client.errors import CodecError, ConnectionFailed, OperationError
 from dynamo.client.options import Level
 from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.op import OptionalOp
@@ -46,7 +46,9 @@ def read(
     key: str,
     pr: Level | None = None,
     known: Record | None = None,
+    *,
     all_sites: bool = False,
+    no_hints: bool = False,
 ) -> Flow[Stored]:
     """Read a session id and merge its siblings.
 
@@ -55,7 +57,7 @@ def read(
     flags, timeout = calls.availability, None
     if pr is not None:
         # Only with `always_available` can a logout succeed without any replica.
-        flags = m.NO_HINTS if flags else 0
+        flags = m.NO_HINTS if flags or no_hints else 0
     if all_sites:
         timeout = calls.options.timeout_ms / ALL_REPLICAS_SHARE / 1000
     op = calls.get_op(calls.full_key(key), calls.deadline_ms(timeout), ReadArgs(pr, pr), flags)
@@ -72,6 +74,14 @@ def read(
     record = merge(siblings)
     expired = 0 < record.expires_ms <= calls.clock.wall_ms()
     return Stored(record, context, bool(siblings) and not record.ended and not expired)
+
+
+def read_everywhere(calls: CallContext, key: str) -> Flow[Stored | None]:
+    """Read every replica in every site. Return None if the result could have missed a write."""
+    try:
+        return (yield from read(calls, key, "all", all_sites=True, no_hints=True))
+    except (OperationError, ConnectionFailed):
+        return None
 
 
 def write(

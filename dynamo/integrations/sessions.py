@@ -10,6 +10,12 @@ a rotation cannot check every replica in every site, loads check the `unverified
 Django rotates in the middle of a request, so the browser may still log out with the old id. The
 rotating request checks for that `late_logout` when it saves. After that, the old id has no effect
 on the new one, because it may be known to an attacker.
+
+An id that a load does not find may belong to a login that has not been replicated here yet. It
+stays in the cookie until every replica confirms that it is absent. Nothing is stored under it, so
+a request that writes gets a new id, and the cookie lists both: "new.old". A load uses whichever is
+live. If both are, it rotates the old one into the new one. Data never moves the other way, because
+the old id may be known to an attacker.
 """
 
 from __future__ import annotations
@@ -37,8 +43,8 @@ from dynamo.client.errors import (
     QuorumTimeout,
     QuorumUnavailable,
 )
-from dynamo.core.values.web_session import Field, Record, without_old_removals
-from dynamo.integrations.session_records import read, write, write_fields
+from dynamo.core.values.web_session import Field, Record, merge, without_old_removals
+from dynamo.integrations.session_records import Stored, read, read_everywhere, write, write_fields
 
 log = logging.getLogger("dynamo.integrations")
 
@@ -49,6 +55,7 @@ BUCKET = "sessions"
 REFRESH_MS_MAX = 3_600_000
 SAVE_ATTEMPTS = 10  # of a large session; the last one may add a sibling
 UNVERIFIED_MAX = 8  # per session; each costs a load up to two more reads
+COOKIE_IDS_MAX = 4  # each costs a load one read
 _ID = re.compile(r"[A-Za-z0-9_-]{8,128}")
 
 
@@ -92,13 +99,26 @@ def is_id(text: object) -> TypeGuard[str]:
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
+def ids_in(cookie: object) -> list[str]:
+    """Return the session ids in a cookie value, newest first, or none if it is malformed."""
+    ids = cookie.split(".", COOKIE_IDS_MAX - 1) if isinstance(cookie, str) else []
+    return list(dict.fromkeys(ids)) if all(map(is_id, ids)) else []
+
+
 def new_id() -> str:
     """Return 160 random bits in 40 characters, the longest id that Django's models hold."""
     return secrets.token_hex(20)
 
 
+def _has_data(record: Record) -> bool:
+    return any(field.data for field in record.fields.values())
+
+
 class WebSession:
-    """One request's view of a stored session. `lifetime` gives the seconds to keep given data."""
+    """One request's view of a stored session.
+
+    `key` is the cookie's value. `lifetime` gives the seconds to keep given data.
+    """
 
     def __init__(
         self,
@@ -108,7 +128,9 @@ class WebSession:
         lifetime: Callable[[Data], float],
     ) -> None:
         check_codec(bucket._calls)
-        self.key = key if is_id(key) else ""
+        self._ids = ids_in(key)  # those that the cookie must keep
+        self._are_ids_checked = False
+        self.key = self._ids[0] if self._ids else ""
         self.live = False  # whether this request has loaded or created the session
         self._bucket = bucket
         self._serializer = serializer
@@ -121,6 +143,11 @@ class WebSession:
     def _calls(self) -> CallContext:
         return self._bucket._calls  # the bucket is stored instead, because it can be pickled
 
+    @property
+    def cookie(self) -> str:
+        """The value for the cookie, which is empty if no id is worth keeping."""
+        return ".".join(self._ids)
+
     def run(self, flow: Flow[R]) -> R:
         """Run a flow with a blocking client."""
         result: R = self._calls.driver.run(flow)
@@ -129,34 +156,87 @@ class WebSession:
     def load(self) -> Flow[Data]:
         """Return the session's data, which is empty if the id is unknown or no longer valid."""
         self.live, self._base = False, {}
-        if not self.key:
+        sessions: dict[str, Stored] = {}
+        for index, key in enumerate(self._ids):
+            stored = yield from self._read_verified(key)
+            if stored.record.ended:  # which ends the older ids too
+                self._ids = self._ids[:index]
+                break
+            if stored.live:
+                sessions[key] = stored
+        if not sessions:
             return {}
-        record, context, live = yield from read(self._calls, self.key)
-        if live and record.unverified:
-            checked = yield from self._verify(record)
-            if checked != record and not checked.revoked:
-                with suppress(OperationError):
-                    yield from write(self._calls, self.key, checked, context)
-            record = checked
-        if record.ended and record.fields:  # erase what was written concurrently with the logout
-            with suppress(OperationError):
-                yield from self._end(self.key, record, context)
-        if not live or record.ended:
-            return {}
+        self.key = next(iter(sessions))
+        record = merge(stored.record for stored in sessions.values())
         try:
             data = self._data(record.fields)
         except Exception as error:  # a serializer can raise anything
             log.warning("ignoring a session that cannot be deserialized: %s", type(error).__name__)
+            self._ids = []
             return {}
+        if len(sessions) > 1:
+            with suppress(OperationError):  # the next load repeats it
+                yield from self._combine(sessions, record)
         self.live, self._base, self._stored = True, record.fields, record
         return data
 
+    def _read_verified(self, key: str) -> Flow[Stored]:
+        """Read an id, and apply a logout of its earlier ids."""
+        record, context, live = yield from read(self._calls, key)
+        if live and record.unverified:
+            checked = yield from self._verify(record)
+            if checked != record and not checked.revoked:
+                with suppress(OperationError):
+                    yield from write(self._calls, key, checked, context)
+            record = checked
+        if record.ended and record.fields:  # erase what was written concurrently with the logout
+            with suppress(OperationError):
+                yield from self._end(key, record, context)
+        return Stored(record, context, live and not record.ended)
+
+    def _combine(self, sessions: dict[str, Stored], merged: Record) -> Flow[None]:
+        """Rotate the cookie's older live ids into its newest one."""
+        older = [key for key in sessions if key != self.key]
+        record = self._updated(merged, {})
+        record.unverified = frozenset([*older, *sorted(record.unverified)][:UNVERIFIED_MAX])
+        yield from write(self._calls, self.key, record, sessions[self.key].context)
+        for key in older:
+            old, context, _ = sessions[key]
+            yield from self._end(key, replace(old, successors=frozenset([self.key])), context)
+            self._ids.remove(key)
+
+    def drop_absent_ids(self) -> Flow[None]:
+        """Remove the ids that no replica has from the cookie. This checks once per request."""
+        if self._are_ids_checked:
+            return
+        self._are_ids_checked = True
+        for key in self._unused_ids():
+            stored = yield from read_everywhere(self._calls, key)
+            if stored is None:
+                return
+            if not stored.live:
+                self._ids.remove(key)
+
+    def drop_all_ids(self) -> None:
+        """Make the next `create` replace the whole cookie, as a login must."""
+        self._ids = []
+
+    def _unused_ids(self) -> list[str]:
+        return [key for key in self._ids if not (self.live and key == self.key)]
+
     def create(self, data: Data, key: str | None = None) -> Flow[None]:
-        """Store `data` under a new id. `key` must never come from a client."""
+        """Store `data` under a new id. `key` must never come from a client.
+
+        The cookie also keeps the ids that other replicas may have.
+        """
+        key = key or new_id()
+        kept = [old for old in self._unused_ids() if old != key]
         self.live, self._base, self._rotated_from = False, {}, []
-        key, changes = key or new_id(), self._changes(data)
+        changes = self._changes(data)
         self._stored = yield from write(self._calls, key, self._updated(Record(), changes), b"")
         self.key, self.live, self._base = key, True, changes
+        self._ids = [key, *kept[1 - COOKIE_IDS_MAX :]]
+        yield from self.drop_absent_ids()
 
     def save(self, data: Data) -> Flow[None]:
         """Store the fields that this request changed, and renew the expiry. Raises SessionEnded."""
@@ -186,6 +266,7 @@ class WebSession:
             yield from self.load()
             raise SessionEnded
         self._base = self._base | changes
+        yield from self.drop_absent_ids()
 
     def rotate(self, data: Data) -> Flow[None]:
         """Like `save`, but move the session to a new id and invalidate the old one."""
@@ -204,7 +285,7 @@ class WebSession:
         yield from write(self._calls, key, record, b"")
         yield from self._end(self.key, replace(old, successors=old.successors | {key}), context)
         self._rotated_from.append(self.key)
-        base, self.key = self._base | changes, key
+        base, self.key, self._ids = self._base | changes, key, [key]
         yield from self.load()  # checks the old id for a concurrent logout
         if not self.live:
             raise SessionEnded
@@ -220,19 +301,23 @@ class WebSession:
             )
 
     def _revoke(self) -> Flow[None]:
-        pending = [self.key] if self.key else []
+        for key in dict.fromkeys([self.key, *self._ids] if self.key else []):
+            yield from self._revoke_with_successors(key, self.live and key == self.key)
+        self.key, self._ids, self.live, self._base = "", [], False, {}
+
+    def _revoke_with_successors(self, first: str, was_live: bool) -> Flow[None]:
+        pending = [first]
         while pending:
             key = pending.pop()
             known = self._stored if key == self.key else Record()
             record, context, _ = yield from read(self._calls, key, known=known)
-            if record.ended and not self.live:
+            if record.ended and not was_live:
                 # An id that was already invalid has no authority over its successors.
                 if record.successors and not record.late_logout:
                     yield from self._end(key, replace(record, late_logout=True), context)
                 break
             record = yield from self._end(key, replace(record, revoked=True), context)
             pending += record.successors
-        self.key, self.live, self._base = "", False, {}
 
     def is_dirty(self, session: SessionDict) -> bool:
         """Whether the request has changed the session, including inside a mutable value."""
@@ -254,11 +339,15 @@ class WebSession:
             except SessionEnded:
                 return Cookie.KEEP  # the browser may have the cookie of a newer login by now
         elif session:
+            if session.regenerated:
+                self.drop_all_ids()
             yield from self.create(session)
         else:
             return Cookie.DELETE if session.cleared else Cookie.KEEP
-        has_data = any(field.data for field in self._stored.fields.values())
-        return Cookie.SET if has_data else Cookie.DELETE
+        if _has_data(self._stored) or self._unused_ids():
+            return Cookie.SET
+        stored = yield from read_everywhere(self._calls, self.key)  # another site may have a login
+        return Cookie.SET if stored is None or _has_data(stored.record) else Cookie.DELETE
 
     def _end(self, key: str, record: Record, context: bytes) -> Flow[Record]:
         """Replace a session with a marker that holds none of its data."""

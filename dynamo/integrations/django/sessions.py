@@ -1,4 +1,8 @@
-"""A Django session engine: SESSION_ENGINE = "dynamo.integrations.django.sessions"."""
+"""A Django session engine: SESSION_ENGINE = "dynamo.integrations.django.sessions".
+
+Django's middleware calls `is_empty`, then `save`, and sends `session_key` as the cookie. Only
+that sequence makes `session_key` the whole cookie, which may list ids that this site lacks.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from django.contrib.sessions.backends.base import CreateError, SessionBase, Upda
 from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.django import checks
 from dynamo.integrations.django.async_methods import threaded
-from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, is_id
+from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, ids_in, is_id
 
 checks.log_unless_installed()
 
@@ -22,7 +26,10 @@ class SessionStore(checks.CheckedStore, SessionBase):
     _session_key: str | None
 
     def __init__(self, session_key: str | None = None) -> None:
-        super().__init__(session_key)
+        super().__init__(next(iter(ids_in(session_key)), session_key))
+        self._received = session_key
+        self._is_responding = False
+        self._is_missing = False  # the last load found no session, and none was created since
         self._opened: WebSession | None = None
         self._cleared = False
 
@@ -33,9 +40,12 @@ class SessionStore(checks.CheckedStore, SessionBase):
         return WebSession(location.open(), key, self.serializer(), self._lifetime)
 
     def _current(self) -> WebSession:
-        if self._opened is None or self.session_key not in (None, self._opened.key):
-            self._opened = self._open(self.session_key)
-        return self._opened
+        key, opened = self.session_key, self._opened
+        if opened is None or key not in (None, opened.key, opened.cookie):
+            opened = self._opened = self._open(
+                self._received if key in ids_in(self._received) else key
+            )
+        return opened
 
     def _lifetime(self, data: Data) -> float:
         return float(self.get_expiry_age(expiry=data.get("_session_expiry")))
@@ -43,9 +53,16 @@ class SessionStore(checks.CheckedStore, SessionBase):
     def load(self) -> Data:
         stored = self._current()
         data = stored.run(stored.load())
+        self._is_missing = not stored.live
         if not stored.live:
-            self._session_key = None
+            stored.run(stored.drop_absent_ids())
+        self._session_key = stored.key if stored.live else None
         return data
+
+    def is_empty(self) -> bool:
+        """Whether the cookie can be deleted, which it cannot while another site may know its id."""
+        self._is_responding = True
+        return bool(super().is_empty()) and not (self._opened and self._opened.cookie)
 
     def exists(self, session_key: str | None) -> bool:
         stored = self._open(session_key)
@@ -59,24 +76,27 @@ class SessionStore(checks.CheckedStore, SessionBase):
     def _create(self, key: str | None) -> None:
         stored = self._current()
         stored.run(stored.create(self._get_session(no_load=True), key))
-        self._session_key, self._cleared = stored.key, False
+        self._session_key, self._cleared, self._is_missing = stored.key, False, False
 
     def save(self, must_create: bool = False) -> None:
         data = self._get_session(no_load=must_create)  # loading discards an unknown id
+        stored = self._current()
         if self._cleared and not must_create:
             self.cycle_key()
-        elif self.session_key is None:
-            self.create()
+        elif self.session_key is None or (self._is_missing and not must_create):
+            if data or not (self._is_responding and stored.cookie):
+                self.create()
         elif must_create:
             if not is_id(self.session_key) or self.exists(self.session_key):
                 raise CreateError
             self._create(self.session_key)
         else:
-            stored = self._current()
             try:
                 stored.run(stored.save(data))
             except SessionEnded:
                 raise UpdateError from None
+        if self._is_responding and stored.cookie:
+            self._session_key = stored.cookie
 
     def delete(self, session_key: str | None = None) -> None:
         is_own = session_key in (None, self.session_key)
@@ -101,6 +121,7 @@ class SessionStore(checks.CheckedStore, SessionBase):
             else:
                 self._session_key, self.modified = stored.key, True
                 return
+        stored.drop_all_ids()
         self.create()
 
     aload = threaded(load)
