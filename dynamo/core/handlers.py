@@ -150,7 +150,7 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.Fetch: node.serving.on_fetch,
             m.Fetched: node.reads.on_fetched,
             m.AskId: node.serving.on_ask_id,
-            m.IdIs: node.writes.on_id_is,
+            m.IdIs: node.writes.lookup.on_id_is,
             m.Refused: node.epoch_check.on_refused,
             m.Forward: node.dispatch.on_forward,
             m.Forwarded: node.forwarding.on_forwarded,

@@ -34,17 +34,18 @@ class Lifecycle:
 
     def stop(self, now_ms: int) -> None:
         """Handle a stop signal. A second one cuts the drain short."""
-        if self._drain_began_ms >= 0 or not self._settings.drain_ms or self._node.cluster.closed:
+        if self._drain_began_ms >= 0 or self._node.cluster.closed:
             self.stopped = True
         else:
-            log.info("draining before shutdown")
+            if self._settings.drain_ms:
+                log.info("draining before shutdown")
             self._drain_began_ms = now_ms
             self._node.cluster.drain(True)
 
     def is_over(self, now_ms: int) -> bool:
         """Return whether the event loop should end."""
         if self._drain_began_ms >= 0:
-            self.stopped = self.stopped or self._is_drained(now_ms - self._drain_began_ms)
+            self.stopped = self.stopped or self._is_drained(now_ms)
         elif now_ms >= self._due_ms and not self.stopped:
             self._due_ms = now_ms + CHECK_MS
             self.moved = self._discovery.own_address(self._address) not in ("", self._address)
@@ -81,8 +82,10 @@ class Lifecycle:
         else:
             log.warning(f"no seed resolves to an IPv4 address yet: {names}")
 
-    def _is_drained(self, elapsed_ms: int) -> bool:
-        node = self._node
+    def _is_drained(self, now_ms: int) -> bool:
+        node, elapsed_ms = self._node, now_ms - self._drain_began_ms
+        if elapsed_ms < node.shutdown.timeout_ms and not node.shutdown.is_complete(now_ms):
+            return False
         if elapsed_ms >= self._settings.drain_ms:
             return True
         if elapsed_ms < DRAIN_MS_MIN or node.operations.pending:

@@ -233,7 +233,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
 
 def answer_without_siblings(self, op) -> None:
     op.done = True
-    context = self._visibility.seal_context(op.key, op.clock)
+    context = self._visibility.seal_context(op.key, op.replication.clock)
     self.replies.reply(op.client, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
 
 
@@ -360,7 +360,7 @@ def test_replicas_get_the_whole_object(monkeypatch):
     message = Fanout._message
 
     def value_only(self, op, hint_target, spare=False):
-        obj = dvv.encode([(op.actor, op.n, [op.value])])
+        obj = dvv.encode([(op.replication.actor, op.replication.n, [op.value])])
         return replace(message(self, op, hint_target, spare), obj=obj)
 
     monkeypatch.setattr(Fanout, "_message", value_only)
@@ -737,7 +737,7 @@ def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch
 
 
 def auto_covers(self, op, clock):
-    return op.context if op.mode == m.CAUSAL else dvv.context_of(clock)
+    return op.context if op.options.mode == m.CAUSAL else dvv.context_of(clock)
 
 
 def test_late_attempt_does_not_undo_a_delete(monkeypatch):

@@ -31,7 +31,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import PROBES_MAX, FailureDetector
-from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 
@@ -110,10 +110,10 @@ class SiteLag:
             return
         times = {site: now_ms for site in self._complete_sites() if site not in (own, *held)}
         for op in self._operations.pending.values() if times else ():
-            if isinstance(op, PutOperation):
-                for site in map(sites.of, op.outstanding):
+            if isinstance(op, PutOperation) and op.phase == REPLICATE:
+                for site in map(sites.of, op.replication.outstanding):
                     if site in times:
-                        times[site] = min(times[site], op.stored_ms)
+                        times[site] = min(times[site], op.replication.stored_ms)
         self._own.update(times)
 
     def _ages(self, times: Times, now_ms: int = 0) -> dict[str, int]:

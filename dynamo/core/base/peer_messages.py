@@ -53,12 +53,19 @@ class AskId(Request, tag=36):
     ver: int
     phase: int
     put_id: bytes
+    failback_ms: int = 0  # the rest of the sender's failback (see `failback`); ignored before 0.6.0
+
+
+# IdIs.status; see `failback`
+ACCEPTS_FAILBACK = 1  # the sender has restarted and is serving, so overwrites may be forwarded
+NOT_A_SUBSTITUTE = 2  # the sender has coordinated no put in place of another replica
 
 
 class IdIs(Message, tag=37):
     req: int
     known: int
     obj: bytes
+    status: int = 0  # 0 before 0.6.0
 
 
 class WithRegister(Message):

@@ -29,6 +29,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.shutdown import Shutdown
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.values.crdt import CRDT_TAG
 
@@ -50,6 +51,7 @@ class Dispatch:
         self._writes = context.component(Writes)
         self._reads = context.component(Reads)
         self._serving = context.component(Serving)
+        self._shutdown = context.component(Shutdown)
         self._pacer = context.component(CrdtPacer)
         self._releases = self._gossip.releases
 
@@ -99,6 +101,9 @@ class Dispatch:
             return
         try:
             if self._cluster.closed is not None:
+                if self._cluster.draining and isinstance(request, m.Put):
+                    self._shutdown.reject(client, request.req)
+                    return
                 raise Rejected(*self._cluster.closed)
             self._admit(request.key)
             if (

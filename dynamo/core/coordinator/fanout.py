@@ -1,4 +1,4 @@
-"""The second stage of puts and deletes: replicate, store hints and respond at W.
+"""The REPLICATE phase of puts and deletes: replicate, store hints and respond at W.
 
     N=3 W=2, replicas [a, b, c], c is down, d is a fallback node:
 
@@ -43,7 +43,6 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import (
-    BLIND,
     DURABLE,
     EXPLAIN,
     HINT_REFUSED,
@@ -51,14 +50,13 @@ from dynamo.core.base.messages import (
     NOT_DURABLE,
     STORED,
     TIMED_OUT,
-    UNAVAILABLE,
 )
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations, Rejected, response_values
 from dynamo.core.coordinator.routing import Routing
@@ -89,37 +87,40 @@ class Fanout:
 
     def begin(self, op: PutOperation) -> None:
         """Start replicating a put that was just stored locally."""
-        op.stage, op.stored_ms, op.has_row = self, self._turn.now_ms, op.is_owner
+        op.enter(REPLICATE, self)
+        op.step = self._turn.step
+        op.count_ack(self._me, "" if op.is_owner else op.owners[0])
         self.replicate(op)
         self.progress(op)
 
     def replicate(self, op: PutOperation) -> None:
         """Send the object to every other replica, or to its fallback node."""
+        state = op.replication
         me = self._me
-        if op.flags & DURABLE:
+        if op.options.flags & DURABLE:
             self._turn.sync = True
-        op.contacted[me] = None
+        state.contacted[me] = None
         missing = []
-        acked_by = op.acked_by
+        acked_by = state.acked_by
         is_partly_stored = len(acked_by) > 1 or not op.is_owner
         peers_not_up, distant = self._detector.peers_not_up, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
             if name == me or (is_partly_stored and acked_by.get(name) == name):
                 continue
-            op.outstanding[name] = None
+            state.outstanding[name] = None
             if name in distant:
                 op.retry_at_ms[name] = self._due_ms(op, name)
             if not peers_not_up or self._detector.usable(name):
                 op.waiting[name] = ""
-                op.contacted[name] = None
+                state.contacted[name] = None
                 self.replies.ahead.append((name, message))
             else:
                 missing.append(name)
         if is_partly_stored:
             for name in acked_by:  # a fallback node, or this one, has a hint for them
-                op.outstanding.pop(name, None)
-            missing = [name for name in missing if name in op.outstanding]
+                state.outstanding.pop(name, None)
+            missing = [name for name in missing if name in state.outstanding]
         if missing:
             self.send_hints(op, missing, self._replicas_can_meet_w(op))
 
@@ -136,16 +137,17 @@ class Fanout:
         reject one, and hints for a node that stays down would fill the disks.
         """
         contacted = [name for name, hint_target in op.waiting.items() if not hint_target]
-        return op.quorum.is_met_by(op.acked_by.keys() | contacted)
+        return op.quorum.is_met_by(op.replication.acked_by.keys() | contacted)
 
     def send(self, op: PutOperation, name: str, hint_target: str, optional: bool = False) -> None:
         """Send the object to a replica, or as a hint for `hint_target`."""
         op.waiting[name] = hint_target
-        op.contacted[name] = None
+        op.replication.contacted[name] = None
         op.retry_at_ms[hint_target or name] = self._due_ms(op, name)
         self.replies.ahead.append((name, self._message(op, hint_target, optional)))
 
     def _message(self, op: PutOperation, hint_target: str, optional: bool = False) -> m.Replicate:
+        state = op.replication
         ownership, needed = op.ownership, not (op.done or optional)
         return m.Replicate(
             op.req,
@@ -154,25 +156,27 @@ class Fanout:
             ownership.ver,
             ownership.phase,
             hint_target,
-            1 if needed else 0,
-            1 if op.flags & DURABLE else 0,
-            op.actor,
-            op.superseded,
-            op.obj,
+            needed=1 if needed else 0,
+            durable=1 if op.options.flags & DURABLE else 0,
+            actor=state.actor,
+            dead=state.superseded,
+            obj=state.obj,
         )
 
     def requeue_refused_hints(self, op: PutOperation) -> None:
         """Requeue rejected optional hints that are now needed to reach W."""
-        if op.refused_hints and not op.done:
-            op.outstanding |= op.refused_hints
-            op.refused_hints.clear()
+        state = op.replication
+        if state.refused_hints and not op.done:
+            state.outstanding |= state.refused_hints
+            state.refused_hints.clear()
 
     def send_hints(self, op: PutOperation, hint_targets: list[str], optional: bool = False) -> None:
         """Store hints for unresponsive replicas.
 
         `optional` means that W does not need them, so a fallback node may reject them.
         """
-        contacted = op.contacted
+        state = op.replication
+        contacted = state.contacted
         nodes = [
             n
             for n in self._routing.fallbacks(op.partition)
@@ -185,18 +189,19 @@ class Fanout:
                     self.send(op, hint_target, "")  # the delivery of a hint would not count
             elif nodes:
                 self.send(op, nodes.pop(0), hint_target, optional)
-            elif op.is_owner and hint_target in op.outstanding:
+            elif op.is_owner and hint_target in state.outstanding:
                 # No fallback node is left, so store a hint that refers to the local row. It is on
                 # the same disk, and does not count twice.
                 self.copy.store_own_hint(op, hint_target)
-                del op.outstanding[hint_target]
+                del state.outstanding[hint_target]
         self._finish(op)
 
     def _store_remote_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint for a replica in another site. A put without a row already is a hint."""
-        if hint_target in op.outstanding:
-            del op.outstanding[hint_target]
-            if op.is_owner or op.has_row:
+        state = op.replication
+        if hint_target in state.outstanding:
+            del state.outstanding[hint_target]
+            if op.is_owner or state.has_row:
                 self.copy.store_own_hint(op, hint_target)
 
     @staticmethod
@@ -216,22 +221,23 @@ class Fanout:
         Outstanding requests are resent with a new number. Otherwise a hint's acknowledgement from a
         node that has become a replica would count for a row that it lacks.
         """
+        state = op.replication
         self._stats["puts_retargeted"] += 1
         self._operations.close(op)
         op.target_replicas(self._routing)
         owners = op.owners
-        op.acked_by = {owner: node for owner, node in op.acked_by.items() if owner in owners}
-        op.fallbacks = [
-            [node, hint_target] for node, hint_target in op.fallbacks if hint_target in owners
+        state.acked_by = {owner: node for owner, node in state.acked_by.items() if owner in owners}
+        state.fallbacks = [
+            [node, hint_target] for node, hint_target in state.fallbacks if hint_target in owners
         ]
-        op.acked = list(dict.fromkeys(op.acked_by.values()))
+        op.acked = list(dict.fromkeys(state.acked_by.values()))
         op.waiting.clear()
-        op.outstanding.clear()
-        op.refused_hints.clear()
+        state.outstanding.clear()
+        state.refused_hints.clear()
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        if op.is_owner and self._me not in op.acked_by:
+        if op.is_owner and self._me not in state.acked_by:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
-            self._replica.merge(op.partition, op.storage_key, op.obj, op.superseded)
+            self._replica.merge(op.partition, op.storage_key, state.obj, state.superseded)
             op.step = self._turn.step
             op.count_ack(self._me, "")
         self.replicate(op)
@@ -241,13 +247,14 @@ class Fanout:
 
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
+        state = op.replication
         self.requeue_refused_hints(op)
         overdue = [
             hint_target
-            for hint_target in op.outstanding
+            for hint_target in state.outstanding
             if op.retry_at_ms.get(hint_target, 0) <= now_ms
         ]
-        if overdue or not op.outstanding:
+        if overdue or not state.outstanding:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
             self.send_hints(op, overdue)
@@ -255,7 +262,7 @@ class Fanout:
             self._respond(op)
             self._finish(op)
         return min(
-            [op.retry_at_ms.get(hint_target, 0) for hint_target in op.outstanding],
+            [op.retry_at_ms.get(hint_target, 0) for hint_target in state.outstanding],
             default=op.deadline_ms,
         )
 
@@ -281,24 +288,25 @@ class Fanout:
         if message.status != STORED:
             self._not_stored(op, sender, hint_target, message.status)
             return
-        if message.seen >= op.n > 0 and self._handle_rollback(op, message.obj):
+        if message.seen >= op.replication.n > 0 and self._handle_rollback(op, message.obj):
             return
         if message.obj:
             self._merge_returned(op, message.obj)
-        op.outstanding.pop(hint_target or sender, None)
+        op.replication.outstanding.pop(hint_target or sender, None)
         if not op.done:
             op.count_ack(sender, hint_target)
         self.progress(op)
 
     def _not_stored(self, op: PutOperation, sender: str, hint_target: str, status: int) -> None:
+        state = op.replication
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
-            op.outstanding.pop(hint_target, None)
+            state.outstanding.pop(hint_target, None)
             self.copy.hints.request_repair(hint_target)  # the fallback node will not sync it
             if not op.done:
-                op.refused_hints[hint_target] = None
+                state.refused_hints[hint_target] = None
                 op.retry_at_ms.pop(hint_target, None)
-                op.contacted.pop(sender, None)
+                state.contacted.pop(sender, None)
             self._finish(op)
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
             self.send_hints(op, [hint_target or sender])
@@ -308,7 +316,9 @@ class Fanout:
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.merge_remote(op, returned)
-        op.clock = dvv.drop_superseded(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
+        op.replication.clock = dvv.drop_superseded(
+            dvv.merge(op.replication.clock, theirs), self._replica.superseded_ids
+        )
 
     def _handle_rollback(self, op: PutOperation, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
@@ -316,16 +326,17 @@ class Fanout:
         It is no proof if the local row has superseded the value under a current actor. In that
         case, later writes from this node reached the receiver first.
         """
+        state = op.replication
         replica = self._replica
         if not op.is_owner:
             return False
         record = replica.record(op.storage_key)
-        if op.actor.startswith(replica.identity.prefix(op.partition)):
+        if state.actor.startswith(replica.identity.prefix(op.partition)):
             if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECKSUM_BYTES:])):
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
-        elif op.at_most_once and op.actor[:PREFIX_BYTES] in replica.identity.lost_prefixes:
+        elif op.at_most_once and state.actor[:PREFIX_BYTES] in replica.identity.lost_prefixes:
             # Rows have since been lost here, and the receiver's state may include this update.
             self._operations.close(op)
             op.on_deadline()
@@ -336,28 +347,20 @@ class Fanout:
         replica.ids.revive(op.value[dvv.PUT_ID])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECKSUM_BYTES:]))
         try:
-            op.clock, op.obj, op.actor, op.n, op.superseded = replica.put(
-                op.partition,
-                op.storage_key,
-                record,
-                clock,
-                op.context,
-                op.value,
-                op.update,
-                op.mode != BLIND,
-            )
+            stored = self.copy.store_row(op, record, clock)
         except Rejected:  # the key's type has changed on other replicas
             op.on_deadline()
             return True
+        state.clock, state.obj, state.actor, state.n, state.superseded = stored
         op.step = self._turn.step
         op.acked.clear()
-        op.acked_by.clear()
-        op.fallbacks.clear()
+        state.acked_by.clear()
+        state.fallbacks.clear()
         if op.is_owner:
             op.count_ack(self._me, "")
         op.waiting.clear()
-        op.outstanding.clear()
-        op.refused_hints.clear()
+        state.outstanding.clear()
+        state.refused_hints.clear()
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         self.replicate(op)
         self.progress(op)
@@ -367,69 +370,69 @@ class Fanout:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.has_quorum:
             self._respond(op)
-        if not op.outstanding or op.may_degrade:
+        if not op.replication.outstanding or op.may_degrade:
             self._finish(op)
 
     def _finish(self, op: PutOperation) -> None:
+        state = op.replication
         # Finish if every replica has the write or a hint, or if no node is left to wait for.
-        if op.may_degrade and not op.awaited and not op.refused_hints and op.can_degrade:
+        if op.may_degrade and not op.awaited and not state.refused_hints and op.can_degrade:
             self._respond(op)
-        if not op.outstanding and op.done:
+        if not state.outstanding and op.done:
             self._operations.close(op)
-        elif not op.waiting and not op.done and not op.outstanding and not op.has_quorum:
-            if op.refused_hints:
+        elif not op.waiting and not op.done and not state.outstanding and not op.has_quorum:
+            if state.refused_hints:
                 self.requeue_refused_hints(op)
-                self.send_hints(op, list(op.outstanding))
+                self.send_hints(op, list(state.outstanding))
                 return
             op.done = True
             self._operations.close(op)
             self.replies.fail(
                 op.client,
                 op.client_req,
-                UNAVAILABLE if not op.has_dot else TIMED_OUT,
+                TIMED_OUT,
                 "no other node can store the write",
-                op.quorum.w,
-                len(op.acked),
-                op.acked,
-                [],
-                op.has_dot,
+                required=op.quorum.w,
+                received=len(op.acked),
+                acked=op.acked,
+                maybe_applied=True,
             )
 
     def _edited_values(self, op: PutOperation) -> list[dvv.Value]:
         """An edit's own result, even if it has been replaced since, then what replicas returned."""
-        stored = sorted(dvv.values_of(dvv.decode(op.obj)), key=dvv.by_age)
+        stored = sorted(dvv.values_of(dvv.decode(op.replication.obj)), key=dvv.by_age)
         own = [value for value in stored if not value[dvv.FLAGS] & dvv.TOMBSTONE]
-        return own + [x for x in self._visibility.live_values(op.clock) if x not in own]
+        return own + [x for x in self._visibility.live_values(op.replication.clock) if x not in own]
 
     def _respond(self, op: PutOperation) -> None:
+        state = op.replication
         op.done = True
-        visible = self._visibility.live_values(op.clock) if op.update is None else []
-        if op.flags & m.EDIT:
+        visible = self._visibility.live_values(state.clock) if op.update is None else []
+        if op.options.flags & m.EDIT:
             values, own_context = response_values(self._edited_values(op)), b""
         elif visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
             values = response_values(visible)
-            covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}
+            covered = {**op.context, **dvv.dot_of(state.clock, op.value[dvv.PUT_ID])}
             own_context = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own_context = [], b""
         if op.last_write_wins:
-            visible = self._visibility.visible_values(op.clock, True)
+            visible = self._visibility.visible_values(state.clock, True)
         is_only_value = len(visible) == 1 and visible[0][dvv.PUT_ID] == op.value[dvv.PUT_ID]
-        acked = tracing.acked_with_trace(op, []) if op.flags & EXPLAIN else op.acked[:]
+        acked = tracing.acked_with_trace(op, []) if op.options.flags & EXPLAIN else op.acked[:]
         response = m.PutOk(
             op.client_req,
-            self._visibility.seal_context(op.key, op.clock),
+            self._visibility.seal_context(op.key, state.clock),
             values,
             acked,
-            op.fallbacks[:],
+            state.fallbacks[:],
             own_context,
-            1 if op.may_degrade and not op.has_quorum else 0,
-            0,
-            visible[0][dvv.STAMP_MS] if is_only_value else 0,
+            degraded=1 if op.may_degrade and not op.has_quorum else 0,
+            stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
         )
         self.replies.reply(op.client, response, op.step)
-        if op.overwritten is not None:
-            for other in op.overwritten:
+        if state.overwritten is not None:
+            for other in state.overwritten:
                 if other.open:
                     other.done = True
                     self._operations.close(other)

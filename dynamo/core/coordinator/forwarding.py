@@ -1,4 +1,4 @@
-"""Forwards requests for keys that this node does not replicate, and edits to the first replica.
+"""Forwards requests for keys that this node does not replicate, and some puts to the primary.
 
 The replica returns a final response and never forwards again, which could apply a put twice
 (riak_kv#1046). If it does not respond, the next replica gets the put as a retry and checks its id
@@ -46,6 +46,7 @@ class ForwardOperation(Operation):
         "_at_most_once",
         "_config",
         "_detector",
+        "_earlier_only",
         "_fallback",
         "_me",
         "_operations",
@@ -77,10 +78,8 @@ class ForwardOperation(Operation):
         ownership: Ownership,
         fallback: Callable[[int], None],
     ) -> None:
-        size = len(request.value) if isinstance(request, m.Put) else 0
-        super().__init__(
-            client, request.req, request.key, storage_key, ownership, (), deadline_ms, 0, size
-        )
+        super().__init__(client, request.req, request.key, storage_key, ownership, deadline_ms)
+        self.size = len(request.value) if isinstance(request, m.Put) else 0
         self._config = config
         self._detector = routing.detector
         self._operations = operations
@@ -98,6 +97,9 @@ class ForwardOperation(Operation):
         self.maybe_applied = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
         self._at_most_once = self.is_put and request.flags & (UPDATE | m.EDIT) == UPDATE
+        # A replica forwards only to those that clients prefer (see `editing` and `failback`).
+        is_replica = self._me in self._table.local(self.partition).readers
+        self._earlier_only = is_replica or request.flags & m.EDIT != 0
         self._target_replicas()
 
     def _target_replicas(self) -> None:
@@ -106,7 +108,7 @@ class ForwardOperation(Operation):
         self.owners = local.readers
         if self.is_put and self.ownership.next:
             self.owners += tuple(name for name in local.writers if name not in self.owners)
-        if self._request.flags & m.EDIT:
+        if self._earlier_only:
             self.owners = replicas_before(self._me, local.readers)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
@@ -163,6 +165,8 @@ class ForwardOperation(Operation):
             return due_ms
         self.done = True
         self._operations.close(self)
+        if isinstance(self._request, m.Put) and not (self.waiting or self.maybe_applied):
+            attempt = self._request.attempt  # every replica has rejected it
         self._fallback(attempt)
         return self.deadline_ms
 

@@ -26,7 +26,7 @@ class HintCheck(Operation):
         self, read: Operation, operations: Operations, replies: Replies, proceed: Callable[[], None]
     ) -> None:
         request = read.client, read.client_req, read.key, read.storage_key
-        super().__init__(*request, read.ownership, (), read.deadline_ms, 0, 0)
+        super().__init__(*request, read.ownership, read.deadline_ms)
         self._operations = operations
         self._replies = replies
         self._proceed = proceed

@@ -9,7 +9,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.replica import Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 
@@ -60,32 +60,35 @@ class LocalCopy:
         else:
             self.hints.add(op.storage_key, op.owners[0], obj, True, self._turn.wall_ms)
 
-    def store_put(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> None:
+    def store_put(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> StoredPut:
         """Store the put under a new dot. On a replica, `record` is the current row."""
-        separate_actor = op.mode != BLIND
         if op.is_owner:
-            stored = self._replica.put(
-                op.partition,
-                op.storage_key,
-                record,
-                clock,
-                op.context,
-                op.value,
-                op.update,
-                separate_actor,
-            )
-        else:
-            stored = self.hints.store_put(
-                op.storage_key,
-                op.owners,
-                op.context,
-                op.value,
-                self._turn.wall_ms,
-                op.update,
-                separate_actor,
-            )
-        op.clock, op.obj, op.actor, op.n, op.superseded = stored
+            return self.store_row(op, record, clock)
+        return self.hints.store_put(
+            op.storage_key,
+            op.owners,
+            op.context,
+            op.value,
+            self._turn.wall_ms,
+            update=op.update,
+            separate_actor=op.options.mode != BLIND,
+        )
+
+    def store_row(self, op: PutOperation, record: bytes, clock: dvv.Clock) -> StoredPut:
+        """Like `store_put`, but never as a hint."""
+        return self._replica.put(
+            op.partition,
+            op.storage_key,
+            record,
+            clock,
+            op.context,
+            op.value,
+            update=op.update,
+            separate_actor=op.options.mode != BLIND,
+        )
 
     def store_own_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
-        self.hints.add_own(op.storage_key, hint_target, self._turn.wall_ms, op.superseded)
+        self.hints.add_own(
+            op.storage_key, hint_target, self._turn.wall_ms, op.replication.superseded
+        )

@@ -110,8 +110,10 @@ class CrdtPacer:
             # Give up early enough for the write to finish, or for the rejection to arrive.
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
             ownership = self._table.ownerships[partition]
-            fields = (client, request.req, key, storage_key, ownership, (), until_ms, 0, size)
-            self._enqueue(QueuedWrite(self, start, cost, *fields))
+            fields = (client, request.req, key, storage_key, ownership, until_ms)
+            queued = QueuedWrite(self, start, cost, *fields)
+            queued.size = size
+            self._enqueue(queued)
 
     def advance(self) -> None:
         """Once per step, release finished writes and start waiting ones."""

@@ -82,10 +82,8 @@ class Ranges:
         head = ring.storage_key(request.key, self._table.partitions)
         ownership = self._table.ownerships[partition_of_storage_key(head)]
         deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
-        size = len(request.span.low) + len(request.span.high)
-        op = RangeOperation(
-            client, request.req, request.key, head, ownership, (), deadline_ms, 0, size
-        )
+        op = RangeOperation(client, request.req, request.key, head, ownership, deadline_ms)
+        op.size = len(request.span.low) + len(request.span.high)
         op.request, op.ranges = request, self
         try:
             if self._cluster.closed is not None:

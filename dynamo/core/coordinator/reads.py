@@ -78,6 +78,7 @@ class GetOperation(Operation):
     __slots__ = (
         "checksum",
         "fetched_ms",
+        "flags",
         "hedged",
         "is_owner",
         "levels",
@@ -97,6 +98,7 @@ class GetOperation(Operation):
     )
 
     reads: Reads
+    flags: int
     levels: tuple[int, int]  # r and pr as the client gave them
     r: int
     pr: int
@@ -186,10 +188,8 @@ class Reads:
         partition = partition_of_storage_key(storage_key)
         ownership, local = self._table.ownerships[partition], self._routing.local(partition)
         owners = local.readers
-        op = GetOperation(
-            client, request.req, key, storage_key, ownership, owners, deadline_ms, flags, 0
-        )
-        op.reads = self
+        op = GetOperation(client, request.req, key, storage_key, ownership, deadline_ms)
+        op.reads, op.owners, op.flags = self, owners, flags
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         if r or pr:
             check_levels(local, r=r, pr=pr)
@@ -198,7 +198,7 @@ class Reads:
             op.site_level = SiteLevel(request.sites, r, pr, self._config.r)
             self._routing.check_sites(op.site_level, [ownership.readers])
         elif flags & m.DEGRADE:
-            op.allow_degrading(r)
+            op.allow_degrading(r, flags)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         self._target_replicas(op)

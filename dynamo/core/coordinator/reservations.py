@@ -29,7 +29,7 @@ from collections.abc import Callable
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.put_state import OVERWRITTEN, PREPARE, QUEUED, PutOperation
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.values import dvv
@@ -38,7 +38,7 @@ WAIT_SHARE = 4  # a put waits for at most this fraction of its time; its client 
 
 
 class Reservations:
-    """The reserved keys, and the stage of the puts that wait for them."""
+    """The reserved keys, and the QUEUED and OVERWRITTEN phases of the puts that wait for them."""
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
@@ -67,30 +67,34 @@ class Reservations:
         holder, until_ms = self.reserved.get(op.storage_key, (b"", 0))
         if until_ms <= self._turn.now_ms or holder == op.value[dvv.PUT_ID]:
             return False
-        return not (op.reservation and dvv.is_covered(clock, op.context))
+        return not (op.request.reservation and dvv.is_covered(clock, op.context))
 
     def wait(self, op: PutOperation, resume: Callable[[PutOperation], None]) -> None:
         """Hold a put until it is overwritten, or pass it to `resume`."""
         self._stats["puts_queued"] += 1
         self.waiting.setdefault(op.storage_key, {})[op] = resume
-        op.stage = self
+        op.enter(QUEUED, self)
         share_ms = self._operations.remaining_ms(op) // WAIT_SHARE
         op.resume_ms = self._turn.now_ms + min(share_ms, self._config.replica_timeout_ms)
         self._operations.schedule(op, op.resume_ms)
 
+    def is_local(self, reservation: int) -> bool:
+        """Whether this run of the node has made a reservation."""
+        return self._first_req < reservation <= self._operations.last_req
+
     def take_overwritten(self, op: PutOperation) -> list[PutOperation]:
         """Remove and return the waiting puts that a newly stored put overwrites (C6)."""
-        is_valid = self._first_req < op.reservation <= self._operations.last_req
-        if not (is_valid and op.may_wait and m.is_plain_overwrite(op.flags)):
+        reservation = op.request.reservation
+        if not (op.may_wait and self.is_local(reservation)):
             return []
         overwritten = [
             other
             for other in self.waiting.get(op.storage_key, ())
-            if other.req <= op.reservation and (other.flags, other.levels) == (op.flags, op.levels)
+            if other.req <= reservation and other.options.is_satisfied_by(op.options)
         ]
         for other in overwritten:
             self._remove(other)
-            other.resume_ms = other.deadline_ms  # it shares the outcome of `op`
+            other.enter(OVERWRITTEN, self)
         self._stats["puts_overwritten"] += len(overwritten)
         return overwritten
 
@@ -106,6 +110,11 @@ class Reservations:
         finally:
             self._is_resuming = False
 
+    def release_all(self) -> None:
+        """End every reservation, because the node is draining."""
+        for storage_key in [*self.reserved, *self.waiting]:
+            self.release(storage_key)
+
     def _remove(self, op: PutOperation) -> Callable[[PutOperation], None]:
         waiting = self.waiting[op.storage_key]
         resume = waiting.pop(op)
@@ -120,10 +129,13 @@ class Reservations:
         # Its timers are still set, and must not cut short the wait for its replicas.
         due_ms = self._turn.now_ms + self._config.replica_timeout_ms
         op.retry_at_ms = dict.fromkeys(op.owners, due_ms)
+        op.phase = PREPARE
         resume(op)
 
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for a reservation whose holder has not returned."""
+        if op.phase == OVERWRITTEN:
+            return op.deadline_ms
         if now_ms < op.resume_ms:
             return op.resume_ms
         op.may_wait = False

@@ -49,6 +49,10 @@ class Routing:
         local = self.table.sites.part(names, self.table.local(partition).site)
         return self.detector.in_order([name for name in local if name != self.me])
 
+    def write_level(self, sites: int, w: int, pw: int) -> SiteLevel:
+        """The consistency level of a put with `sites`."""
+        return SiteLevel(sites, w, pw, self._config.w)
+
     def other_sites(self, level: SiteLevel, names: Names) -> SiteQuorum:
         """The responses that a request needs from those of `names` that are in other sites."""
         sites, config = self.table.sites, self._config

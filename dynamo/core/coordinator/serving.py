@@ -31,6 +31,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import response_values
@@ -54,6 +55,7 @@ class Serving:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._routing = context.component(Routing)
+        self._failback = context.component(Failback)
         self._replies = context.component(Replies)
         self._visibility = context.component(Visibility)
         self._table = context.component(OwnershipTable)
@@ -133,7 +135,8 @@ class Serving:
         known = message.put_id in self._replica.superseded_ids or message.put_id in dvv.ids_of(
             dvv.decode(obj)
         )
-        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
+        status = self._failback.on_ask_id(sender, message)
+        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj, status)))
 
     def direct_read(self, request: m.Get) -> m.GetOk | None:
         """Return the local replica's response to a direct read, or None if it cannot count.

@@ -45,7 +45,7 @@ class SiteRead(Operation):
     ) -> None:
         """`record` is the local one. A replica that has the same does not send it."""
         request = read.client, read.client_req, read.key, read.storage_key
-        super().__init__(*request, read.ownership, (), read.deadline_ms, 0, 0)
+        super().__init__(*request, read.ownership, read.deadline_ms)
         self.waiting = read.waiting  # which may record a trace
         self._level = level
         self._record = record

@@ -1,4 +1,4 @@
-"""The first stage of puts and deletes: routing, validation and assigning a dot.
+"""The PREPARE phase of puts and deletes: routing, validation and assigning a dot.
 
 A replica coordinates. During a partition move, this may be a replica that only receives writes; it
 fetches what it lacks from those that serve reads. If no replica is reachable, a fallback node
@@ -10,7 +10,8 @@ supersedes nothing. AUTO replaces the current value, using the last context that
 received. If this node holds more, including tombstones, it stores nothing and responds CONFLICT,
 and the client retries with the new context. A delayed frame therefore cannot overwrite a later
 acknowledged write (D4). Superseding whatever the coordinator holds would save a round trip but lose
-writes. `reservations` keeps concurrent overwrites from conflicting repeatedly.
+writes. `reservations` keeps concurrent overwrites from conflicting repeatedly, and `shutdown` and
+`failback` keep them on one coordinator during a restart.
 
 An AUTO put over siblings that the client has not read is marked UNREAD. It replaces only the
 siblings that are also UNREAD, so any number of such puts adds just one value.
@@ -18,8 +19,9 @@ siblings that are also UNREAD, so any number of such puts adds just one value.
 In a last-write-wins bucket, every put replaces the stored values (see `last_write_wins`). With
 IF_SAME, it replaces only what its context covers.
 
-A retry first asks R replicas whether they know its put id. D5 handles any duplicate dots that
-remain. Non-idempotent CRDT updates are instead deduplicated by a single node (see `updates`).
+A retry first asks R replicas whether they know its put id (see `id_lookup`). D5 handles any
+duplicate dots that remain. Non-idempotent CRDT updates are instead deduplicated by a single node
+(see `updates`).
 
 A context may name local actors whose rows were purged too long ago to resume them (see
 `retired_actors`). They are removed from it if no replica has them, so that it does not grow. A
@@ -30,6 +32,7 @@ Source: Dynamo §4.4-4.6.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import replace
@@ -70,10 +73,13 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.editing import Edit
+from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding, replicas_before
+from dynamo.core.coordinator.id_lookup import IdLookup
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.put_options import put_options
+from dynamo.core.coordinator.put_state import PutOperation, Replication
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
     Client,
@@ -84,10 +90,10 @@ from dynamo.core.coordinator.requests import (
     unavailable,
 )
 from dynamo.core.coordinator.reservations import Reservations
-from dynamo.core.coordinator.routing import Routing, SiteLevel
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.shutdown import Shutdown
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -125,6 +131,9 @@ class Writes:
         self._copy = context.component(LocalCopy)
         self._fanout = context.component(Fanout)
         self._reservations = context.component(Reservations)
+        self._failback = context.component(Failback)
+        self._shutdown = context.component(Shutdown)
+        self.lookup = IdLookup(context, self._store_and_replicate)
 
     # --- validation and routing -----------------------------------------------------------------
 
@@ -137,10 +146,10 @@ class Writes:
         self._routing.local(partition)
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
-        if request.flags & RESERVE and not request.attempt:
-            is_overwrite = op.mode == AUTO and not (op.last_write_wins or op.flags & IF_SAME)
-            op.may_wait = is_overwrite or op.flags & EDIT != 0
-            op.reservation = request.reservation
+        flags = request.flags
+        if flags & RESERVE and not request.attempt:
+            is_overwrite = request.mode == AUTO and not (op.last_write_wins or flags & IF_SAME)
+            op.may_wait = is_overwrite or flags & EDIT != 0
         if (
             op.at_most_once
             and checked.attempt
@@ -150,7 +159,7 @@ class Writes:
             self._refuse(
                 op, Rejected(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
-        elif op.is_owner and (forwarded or not op.flags & EDIT or self._is_first_for_edit(op)):
+        elif op.is_owner and (forwarded or not flags & EDIT or self._is_first_for_edit(op)):
             if self._detector.peers_not_up:
                 self._check_reachable(op)
             self._look_up_or_store(op, checked.attempt)
@@ -161,8 +170,12 @@ class Writes:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.mark_incomplete(op.partition)
-            fallback = partial(self._coordinate_as_fallback, op)
-            self._forwarding.forward(client, checked, storage_key, deadline_ms, ownership, fallback)
+            self._forward(op, partial(self._coordinate_as_fallback, op))
+
+    def _forward(self, op: PutOperation, fallback: Callable[[int], None]) -> None:
+        self._forwarding.forward(
+            op.client, op.request, op.storage_key, op.deadline_ms, op.ownership, fallback
+        )
 
     def _is_first_for_edit(self, op: PutOperation) -> bool:
         """Whether this replica applies an edit. Two coordinators would lose increments."""
@@ -201,7 +214,7 @@ class Writes:
         return not replica.ids.is_complete_since(op.partition, earliest_ms)
 
     def _validate(self, request: m.Put) -> None:
-        config, payload, mode, flags = self._config, request.value, request.mode, request.flags
+        config, payload, flags = self._config, request.value, request.flags
         if len(payload) > config.value_bytes_max:
             raise Rejected(
                 TOO_LARGE,
@@ -209,12 +222,11 @@ class Writes:
             )
         if (
             len(request.put_id) != PUT_ID_BYTES
-            or mode not in (CAUSAL, AUTO, BLIND)
             or not 0 <= request.ttl_ms < NEVER_MS
             or not 0 <= request.expires_ms < NEVER_MS
             or not 0 <= request.attempt <= ATTEMPTS_MAX  # each forwarding node increments it
         ):
-            raise Rejected(INVALID, "the put has an invalid id, mode, ttl or attempt count")
+            raise Rejected(INVALID, "the put has an invalid id, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
             raise Rejected(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.has_free_space():
@@ -232,14 +244,11 @@ class Writes:
         storage_key: bytes,
         ownership: Ownership,
     ) -> PutOperation:
-        key, mode, flags, payload = request.key, request.mode, request.flags, request.value
+        key, flags, payload = request.key, request.flags, request.value
         config = self._config
         self._validate(request)
-        op = PutOperation(
-            client, request.req, key, storage_key, ownership, (), deadline_ms, flags, len(payload)
-        )
-        op.stage = self
-        op.mode = mode
+        options = put_options(request.mode, flags, request.w, request.pw, request.sites)
+        op = PutOperation(client, request, options, storage_key, ownership, deadline_ms)
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
             op.context = (
@@ -247,13 +256,11 @@ class Writes:
             )
         except Malformed as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
-        self._set_levels(op, request)
+        self._set_levels(op)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
         wall_ms = self._turn.wall_ms
         if flags & UPDATE:
-            if flags & DELETE or mode != CAUSAL:
-                raise Rejected(INVALID, "a CRDT update must use causal mode and cannot be a delete")
             visible_values = partial(
                 self._visibility.visible_values, last_write_wins=op.last_write_wins
             )
@@ -275,15 +282,15 @@ class Writes:
         )
         return op
 
-    def _set_levels(self, op: PutOperation, request: m.Put) -> None:
-        w, pw = op.levels = request.w, request.pw
-        if w or pw:
-            check_levels(self._table.local(op.partition), w=w, pw=pw)
-        if request.sites not in (0, 1):
-            op.site_level = SiteLevel(request.sites, w, pw, self._config.w)
-            self._routing.check_sites(op.site_level, op.ownership.write_sets)
-        elif op.flags & DEGRADE:
-            op.allow_degrading(w)
+    def _set_levels(self, op: PutOperation) -> None:
+        options = op.options
+        if options.w or options.pw:
+            check_levels(self._table.local(op.partition), w=options.w, pw=options.pw)
+        if options.sites:
+            level = self._routing.write_level(options.sites, options.w, options.pw)
+            self._routing.check_sites(level, op.ownership.write_sets)
+        elif options.flags & DEGRADE:
+            op.allow_degrading(options.w, options.flags)
         op.target_replicas(self._routing)
 
     def _check_reachable(self, op: PutOperation) -> None:
@@ -292,7 +299,7 @@ class Writes:
         missing = self._fanout.by_fallback_priority(
             op, [name for name in op.local.writers if not usable(name)]
         )
-        fallbacks = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
+        fallbacks = self._routing.fallbacks(op.partition) if op.options.flags & SLOPPY else []
         fallback_for = dict(zip(missing, fallbacks, strict=False))
         for names, w, pw in op.quorum.replica_sets:
             up = [name for name in names if usable(name)]
@@ -312,16 +319,21 @@ class Writes:
         edit that was not preceded by a read, unless its row is current.
         """
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        if op.owners[0] != self._me:
+            self._failback.has_substituted = True
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
         is_retry = attempt > 0 and not op.at_most_once
-        must_ask = is_retry or (op.flags & EDIT != 0 and not op.context and self._may_be_stale(op))
-        if must_ask or op.mode == AUTO:
-            is_synced = self._is_synced_reader(op)
+        is_unread_edit = op.options.flags & EDIT != 0 and not op.context
+        must_ask = is_retry or (is_unread_edit and self._may_be_stale(op))
+        if must_ask or op.options.mode == AUTO:
+            is_synced = self.lookup.is_synced_reader(op)
             if must_ask or not is_synced:
                 others = [name for name in op.local.readers if name != self._me]
-                if self._start_id_lookup(op, self._detector.in_order(others), is_synced):
+                if self.lookup.ask_quorum(op, self._detector.in_order(others), is_synced):
                     return
+            elif self._turn.now_ms < self._failback.until_ms and self._ask_substitute(op):
+                return
         self._store_and_replicate(op)
 
     def _may_be_stale(self, op: PutOperation) -> bool:
@@ -337,92 +349,41 @@ class Writes:
         if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.CRDT:
             op.update = LastWritePut(op.context, first=not attempt)
 
-    def _is_synced_reader(self, op: PutOperation) -> bool:
-        """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
-        if op.ownership.next and self._me not in op.ownership.readers:
+    # --- changing the coordinator -----------------------------------------------------------------
+
+    def _ask_substitute(self, op: PutOperation) -> bool:
+        """Fetch the key from the replica that coordinated it before this node's restart, if any."""
+        if op.last_write_wins or self._reservations.is_local(op.request.reservation):
+            return False  # it cannot conflict, or its first round has done so
+        if substitute := self._failback.substitute(op):
+            self.lookup.ask(op, [substitute], 1)
+        return bool(substitute)
+
+    def _hand_over(self, op: PutOperation) -> bool:
+        """Leave an overwrite to another replica, and return whether this was necessary."""
+        if self._cluster.draining and not op.maybe_applied:
+            self._operations.close(op)
+            self._shutdown.reject(op.client, op.client_req)
+            return True
+        primary = self._failback.returning_primary(op) if op.is_owner else ""
+        if not primary or op.last_write_wins:
             return False
-        return self._replica.identity.counts_toward_r(op.partition)
+        if op.accepted_by is None:
+            op.accepted_by = ""
+            self.lookup.ask(op, [primary], 1)
+        elif op.accepted_by == primary:
+            self._stats["failbacks"] += 1
+            self._operations.close(op)
+            self._forward(op, partial(self._take_back, op, primary))
+        else:
+            self._failback.cancel(primary)
+            return False
+        return True
 
-    def _start_id_lookup(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
-        """Ask enough nodes for the put id. Return False if there are none to ask."""
-        enough = levels.id_lookup_size(self._config, len(op.local.readers))
-        op.lookups_needed = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
-        for name in nodes if op.lookups_needed else ():
-            self._send_id_lookup(op, name)
-        return op.lookups_needed > 0
-
-    def _send_id_lookup(self, op: PutOperation, name: str) -> None:
-        ownership = op.ownership
-        op.waiting[name] = ""
-        if round_trip_ms := self._detector.round_trip_ms([name]):
-            timeout_ms = self._config.replica_timeout_ms
-            op.retry_at_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
-        left_ms = self._operations.remaining_ms(op)
-        lookup = m.AskId(
-            op.req, left_ms, op.key, ownership.ver, ownership.phase, op.value[dvv.PUT_ID]
-        )
-        self.replies.ahead.append((name, lookup))
-
-    def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
-        op = self._operations.pending.get(message.req)
-        if not isinstance(op, PutOperation) or not op.lookups_needed or sender not in op.waiting:
-            return
-        del op.waiting[sender]
-        if message.obj:
-            self._copy.merge_remote(op, message.obj)
-        if message.known and not self._copy.has_put(op):
-            # The put was applied and superseded, even if the returned row does not show it. A new
-            # dot would make it reappear next to the value that replaced it.
-            self._replica.ids.remember(op.value[dvv.PUT_ID], op.partition)
-        if message.known:
-            self._stats["ids_found"] += 1
-            op.purged_actors = []
-        op.lookups_needed = 0 if message.known else op.lookups_needed - 1
-        if not op.lookups_needed:
-            op.waiting.clear()
-            self._store_and_replicate(op)
-
-    def on_timeout(self, op: PutOperation, now_ms: int) -> int:
-        """Stop waiting for the put id check and store the put."""
-        due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
-        if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
-            return due_ms
-        self._stats["questions_unanswered"] += 1
-        op.lookups_needed, op.purged_actors = 0, []
-        op.waiting.clear()
-        self._store_and_replicate(op)
-        timeout_ms = self._config.replica_timeout_ms
-        if op.may_degrade:
-            timeout_ms = self._operations.wait_per_node_ms(op, timeout_ms, 0)
-        return now_ms + timeout_ms
-
-    def on_deadline(self, op: PutOperation) -> None:
-        """Do nothing, because only the operation table refers to the put."""
-
-    def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
-        """Repeat the put id check after an epoch rejection, using the current replicas.
-
-        Nothing is replicated yet, because an acknowledgement now would count for a later object.
-        """
-        if op.ownership is self._table.ownerships[op.partition]:
-            self._stats["asked_again"] += 1
-            self._send_id_lookup(op, peer)
-            return
-        self._stats["questions_retargeted"] += 1
-        self._operations.close(op)
-        op.lookups_needed, op.purged_actors = 0, []
-        op.waiting.clear()
-        op.target_replicas(self._routing)
-        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        others = [name for name in op.local.readers if name != self._me]
-        nodes = self._detector.in_order(others)
-        if not op.is_owner:
-            nodes += self._routing.fallbacks(op.partition)
-        if not self._start_id_lookup(op, nodes, op.is_owner and self._is_synced_reader(op)):
-            self._store_and_replicate(op)
-
-    def on_replicate_ok(self, op: PutOperation, sender: str, message: m.ReplicateOk) -> None:
-        """Ignore the response, because nothing has been replicated yet."""
+    def _take_back(self, op: PutOperation, primary: str, attempt: int) -> None:
+        """Coordinate an overwrite that a restarted primary has not accepted."""
+        self._failback.cancel(primary)
+        self._coordinate_as_fallback(op, attempt)
 
     # --- assigning a dot ------------------------------------------------------------------------
 
@@ -432,70 +393,66 @@ class Writes:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing)
             op.purged_actors = []
+        is_changing = self._cluster.draining or self._turn.now_ms < self._failback.until_ms
+        if is_changing and op.options.mode == AUTO and self._hand_over(op):
+            return
         try:
-            self._store_locally(op)
+            is_stored = self._store_locally(op)
         except Rejected as refusal:
             op.done = True
             self._operations.close(op)
             self._refuse(op, refusal)
             return
-        if op.done:
-            self._operations.close(op)
-        elif op.has_dot:
+        if is_stored:
             self._fanout.begin(op)
             if self._reservations.reserved or self._reservations.waiting:
                 self._reservations.release(op.storage_key)
+        elif op.done:
+            self._operations.close(op)
 
-    def _resume(self, op: PutOperation) -> None:
-        op.stage = self
-        self._store_and_replicate(op)
-
-    def _store_locally(self, op: PutOperation) -> None:
+    def _store_locally(self, op: PutOperation) -> bool:
+        """Store the put. Return False if it has received CONFLICT or entered a waiting phase."""
         if op.is_owner:
             record = self._replica.record(op.storage_key)
-            stored = record[CHECKSUM_BYTES:]
+            obj = record[CHECKSUM_BYTES:]
         else:
             self._check_is_sloppy(op)
             record = b""
-            stored = self._copy.obj(op.storage_key, is_owner=False)
-        clock = dvv.decode(stored) if stored else []
+            obj = self._copy.obj(op.storage_key, is_owner=False)
+        clock = dvv.decode(obj) if obj else []
         reservations = self._reservations
         if op.may_wait and reservations.reserved and reservations.must_wait(op, clock):
-            reservations.wait(op, self._resume)
-            return
+            reservations.wait(op, self._store_and_replicate)
+            return False
         if len(op.context) > len(clock) and not self._prune_context(op, clock):
-            return
+            return False
         context = self._resolve_context(op, clock)
         if context is None:
-            return
+            return False
         op.context = context
-        op.has_dot, op.step = True, self._turn.step
-        op.count_ack(self._me, "" if op.is_owner else op.owners[0])
-        if (clock or not op.is_owner) and self._is_applied(op, clock):
-            op.clock, op.obj = clock, stored
-        else:
-            self._copy.store_put(op, record, clock)
-            if op.reservation and reservations.waiting:
-                op.overwritten = reservations.take_overwritten(op)
+        is_new = not ((clock or not op.is_owner) and self._is_applied(op, clock))
+        stored = self._copy.store_put(op, record, clock) if is_new else (clock, obj, b"", 0, [])
+        op.replication = Replication(stored, self._turn.now_ms, op.is_owner)
+        if reservations.waiting and is_new:
+            op.replication.overwritten = reservations.take_overwritten(op)
+        return True
 
     def _prune_context(self, op: PutOperation, clock: dvv.Clock) -> bool:
         """Remove purged actors from the context. Return False if replicas must be asked first.
 
         A row that this node lost without noticing looks purged, but another replica returns it.
         """
-        if op.flags & UPDATE or not op.is_owner:
+        if op.options.flags & UPDATE or not op.is_owner:
             return True
         if op.purged_actors is None:
             nearest = op.local.writers if len(op.local.writers) > 1 else op.owners
             others = [name for name in nearest if name != self._me]
-            is_stable = not op.ownership.next and self._is_synced_reader(op)
+            is_stable = not op.ownership.next and self.lookup.is_synced_reader(op)
             if not is_stable or not all(map(self._detector.usable, others)):
                 return True
             op.purged_actors = self._replica.unresumable(op.partition, clock, op.context)
             if op.purged_actors and others:
-                op.lookups_needed = len(others)
-                for name in others:
-                    self._send_id_lookup(op, name)
+                self.lookup.ask(op, others, len(others))
                 return False
         purged = set(op.purged_actors)
         if len(op.context) > len(clock) + PURGED_ACTORS_MAX:
@@ -515,7 +472,7 @@ class Writes:
         code, silent = refusal.code, []
         if op.maybe_applied:
             code, silent = TIMED_OUT, list(op.local.writers)
-        if op.flags & EDIT and refusal.code == WRONG_TYPE:
+        if op.options.flags & EDIT and refusal.code == WRONG_TYPE:
             code = WRONG_TYPE  # an edit may be repeated, so let the client write the value itself
         required = refusal.required or op.quorum.w
         self.replies.fail(
@@ -523,11 +480,10 @@ class Writes:
             op.client_req,
             code,
             refusal.text,
-            required,
-            refusal.received,
-            [],
-            silent,
-            op.maybe_applied,
+            required=required,
+            received=refusal.received,
+            silent=silent,
+            maybe_applied=op.maybe_applied,
         )
 
     def _is_applied(self, op: PutOperation, clock: dvv.Clock) -> bool:
@@ -536,17 +492,18 @@ class Writes:
 
     def _resolve_context(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after responding with CONFLICT."""
-        if op.value[dvv.EXPIRES_MS] or op.flags & (KEEP_TTL | UPDATE):
+        mode, flags = op.options.mode, op.options.flags
+        if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
-        if clock and not op.flags & UPDATE and dvv.has_crdt(clock):
+        if clock and not flags & UPDATE and dvv.has_crdt(clock):
             if self._is_applied(op, clock):
                 return op.context
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
-        if op.mode == CAUSAL or not clock or self._is_applied(op, clock):
+        if mode == CAUSAL or not clock or self._is_applied(op, clock):
             return self._context_to_supersede(op, clock)
-        if op.last_write_wins and not op.flags & IF_SAME:
+        if op.last_write_wins and not flags & IF_SAME:
             return op.context
-        if op.mode == BLIND:
+        if mode == BLIND:
             visible = self._visibility.live_values(clock)
             if len(visible) >= self._config.siblings_max:
                 self._stats["siblings_refused"] += 1
@@ -564,7 +521,7 @@ class Writes:
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
         # After a concurrent delete, `pop` has nothing left to write.
-        returns = op.flags & RESERVE and (visible or not op.flags & IF_SAME)
+        returns = flags & RESERVE and (visible or not flags & IF_SAME)
         reservation = self._reservations.reserve(op) if returns else 0
         context = self._visibility.seal_context(op.key, clock)
         self.replies.reply(
@@ -575,21 +532,22 @@ class Writes:
     @staticmethod
     def _context_to_supersede(op: PutOperation, clock: dvv.Clock) -> dvv.Context:
         """Return the context to supersede, marking the put if it may be next to unread values."""
-        if not op.flags & UNREAD:
+        if not op.options.flags & UNREAD:
             return op.context
-        covered = op.context if op.mode == CAUSAL else dvv.overwrite_context(clock, op.context)
-        if op.mode == CAUSAL or covered is not op.context:
+        is_causal = op.options.mode == CAUSAL
+        covered = op.context if is_causal else dvv.overwrite_context(clock, op.context)
+        if is_causal or covered is not op.context:
             op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered
 
     def _set_expiry(self, op: PutOperation, clock: dvv.Clock) -> None:
         visible = (
             self._visibility.visible_values(clock, op.last_write_wins)
-            if op.flags & (KEEP_TTL | UPDATE)
+            if op.options.flags & (KEEP_TTL | UPDATE)
             else []
         )
         default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
-        op.value = with_expiry(op.value, op.flags, clock, op.context, visible, default_ms)
+        op.value = with_expiry(op.value, op.options.flags, clock, op.context, visible, default_ms)
 
     # --- coordinating as a fallback node --------------------------------------------------------
 
@@ -612,13 +570,13 @@ class Writes:
         self._stats["stood_in"] += 1
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         # The put's absence here proves nothing: another fallback node may have stored it.
-        if attempt > 0 and self._start_id_lookup(op, others, False):
+        if attempt > 0 and self.lookup.ask_quorum(op, others, False):
             return
         self._store_and_replicate(op)
 
     @staticmethod
     def _check_is_sloppy(op: PutOperation) -> None:
-        if not op.flags & SLOPPY or op.quorum.pw:
+        if not op.options.flags & SLOPPY or op.quorum.pw:
             raise unavailable("a put without a sloppy quorum", 1, 0, [])
 
     def _check_fallbacks(self, op: PutOperation, nodes: list[str]) -> None:

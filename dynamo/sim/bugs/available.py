@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec.structs import replace as replace_fields
+
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.responses import response_of
 from dynamo.core.base import messages as m
@@ -67,8 +69,8 @@ def fallback_reports_a_missing_key(patcher: Patcher) -> None:
 def modify_degrades_under_last_write_wins(patcher: Patcher) -> None:
     """`modify` succeeds without a quorum in a last-write-wins bucket."""
 
-    def allow_degrading(self: Operation, level: int) -> None:
-        self.may_degrade = is_degradable(level, self.flags)
+    def allow_degrading(self: Operation, level: int, flags: int) -> None:
+        self.may_degrade = is_degradable(level, flags)
 
     patcher.set(Operation, "allow_degrading", allow_degrading)
 
@@ -99,7 +101,7 @@ def reservation_number_ignored(patcher: Patcher) -> None:
     real = Reservations.take_overwritten
 
     def take_overwritten(self: Reservations, op: PutOperation) -> list[PutOperation]:
-        op.reservation = self._operations.last_req
+        op.request = replace_fields(op.request, reservation=self._operations.last_req)
         return real(self, op)
 
     patcher.set(Reservations, "take_overwritten", take_overwritten)
@@ -110,10 +112,11 @@ def read_modify_write_overwritten(patcher: Patcher) -> None:
     """The write of a `modify` waits for a reservation, and counts as overwritten."""
     real = Writes._store_locally
 
-    def store_locally(self: Writes, op: PutOperation) -> None:
-        if op.flags & m.IF_SAME:
-            op.flags, op.may_wait = m.SLOPPY | m.RESERVE | m.PLAIN, True
-        real(self, op)
+    def store_locally(self: Writes, op: PutOperation) -> bool:
+        if op.options.flags & m.IF_SAME:
+            op.options = replace_fields(op.options, flags=m.SLOPPY | m.RESERVE | m.PLAIN)
+            op.may_wait = True
+        return real(self, op)
 
     patcher.set(Writes, "_store_locally", store_locally)
 

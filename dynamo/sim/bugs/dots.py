@@ -246,13 +246,13 @@ def only_the_new_value_replicated(patcher: Patcher) -> None:
     real = Fanout._message
 
     def message(self: Fanout, op: PutOperation, hint_target: str, optional: bool = False) -> Any:
-        whole = op.obj
-        if op.actor:
-            op.obj = dvv.encode([(op.actor, op.n, [op.value])])
+        whole = op.replication.obj
+        if op.replication.actor:
+            op.replication.obj = dvv.encode([(op.replication.actor, op.replication.n, [op.value])])
         try:
             return real(self, op, hint_target, optional)
         finally:
-            op.obj = whole
+            op.replication.obj = whole
 
     patcher.set(Fanout, "_message", message)
 
@@ -322,7 +322,7 @@ def delete_covers_everything(patcher: Patcher) -> None:
     real = Writes._resolve_context
 
     def context(self: Writes, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
-        return dvv.context_of(clock) if op.flags & m.DELETE else real(self, op, clock)
+        return dvv.context_of(clock) if op.options.flags & m.DELETE else real(self, op, clock)
 
     patcher.set(Writes, "_resolve_context", context)
 

@@ -37,7 +37,7 @@ def _covering_all(patcher: Patcher, if_same: bool) -> None:
     real = Writes._resolve_context
 
     def context(self: Writes, op: Any, clock: dvv.Clock) -> dvv.Context | None:
-        if op.mode == m.AUTO and bool(op.flags & m.IF_SAME) == if_same:
+        if op.options.mode == m.AUTO and bool(op.options.flags & m.IF_SAME) == if_same:
             return {**op.context, **dvv.context_of(clock)}
         return real(self, op, clock)
 

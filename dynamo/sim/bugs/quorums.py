@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
-from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.put_state import PREPARE, PutOperation
 from dynamo.core.coordinator.reads import GetOperation, Reads
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
@@ -76,13 +76,13 @@ def names_counted_and_not_disks(patcher: Patcher) -> None:
 
     def count(self: PutOperation, node: str, hint_target: str) -> None:
         op = self
-        if node in op.acked or (hint_target and not op.flags & m.SLOPPY):
+        if node in op.acked or (hint_target and not op.options.flags & m.SLOPPY):
             return
         op.acked.append(node)
         if hint_target:
-            op.fallbacks.append([node, hint_target])
-        if not hint_target or hint_target not in op.acked_by:
-            op.acked_by[hint_target or node] = node
+            op.replication.fallbacks.append([node, hint_target])
+        if not hint_target or hint_target not in op.replication.acked_by:
+            op.replication.acked_by[hint_target or node] = node
 
     patcher.set(PutOperation, "count_ack", count)
 
@@ -105,9 +105,10 @@ def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     real, aim = PutOperation.count_ack, PutOperation.target_replicas
 
     def count(self: PutOperation, node: str, hint_target: str) -> None:
-        flags, self.flags = self.flags, self.flags | m.SLOPPY
+        options = self.options
+        self.options = replace(options, flags=options.flags | m.SLOPPY)
         real(self, node, hint_target)
-        self.flags = flags
+        self.options = options
 
     def aim_for_anybody(self: PutOperation, routing: Routing) -> None:
         aim(self, routing)
@@ -300,7 +301,7 @@ def minted_and_denied(patcher: Patcher) -> None:
     real = PutOperation.on_deadline
 
     def expired(self: PutOperation) -> None:
-        self.has_dot = self.maybe_applied = False
+        self.phase, self.maybe_applied = PREPARE, False
         real(self)
 
     patcher.set(PutOperation, "on_deadline", expired)

@@ -431,10 +431,17 @@ class SimulatedCluster:
             self.world.kill(name)
 
     def stop(self, name: str) -> None:
-        """Shut a node down cleanly, after it has processed the messages already received."""
+        """Shut a node down cleanly, after it has finished or rejected its requests."""
         self._check(name)
         self.resume(name)
         self.advance(0.001)
+        host = self.world.hosts[name]
+        if (node := host.node) is not None:
+            node.cluster.drain(True)
+            for _ in range(node.shutdown.timeout_ms):
+                if node.shutdown.is_complete(host.clock(self.world.now_ms)):
+                    break
+                self.advance(0.001)
         self.world.end(name)
         self.kill(name)
 

@@ -436,9 +436,9 @@ def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
     real = Fanout.retarget
 
     def keep(self, op):
-        hint_targets, acked = dict(op.acked_by), list(op.acked)
+        hint_targets, acked = dict(op.replication.acked_by), list(op.acked)
         real(self, op)
-        op.acked_by |= hint_targets
+        op.replication.acked_by |= hint_targets
         op.acked = list(dict.fromkeys([*acked, *op.acked]))
 
     monkeypatch.setattr(Fanout, "retarget", keep)
@@ -477,11 +477,11 @@ def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     op.on_stale_epoch(hand.c)
     hand.flying += late
     hand.run(3)
-    assert op.acked_by == {hand.a: hand.a, hand.b: hand.b}
+    assert op.replication.acked_by == {hand.a: hand.a, hand.b: hand.b}
     assert hand.answer() is None
     hand.release()
     hand.run(5)
-    assert op.acked_by[hand.d] == hand.d
+    assert op.replication.acked_by[hand.d] == hand.d
     assert hand.values(hand.d) == ["v"]
 
 
@@ -498,7 +498,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     assert op.acked == [hand.d]
     hand.nodes[hand.d].cluster.adopt(hand.partition(), hand.r1)
     op.on_stale_epoch(next(iter(op.waiting)))
-    assert op.acked_by == {hand.a: hand.d, hand.d: hand.d}
+    assert op.replication.acked_by == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
     op.count_ack(hand.c, "")
     assert not op.has_quorum, "W disks in total, but the two replicas in (a, b, d) share one"
@@ -533,7 +533,7 @@ def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
     (op,) = hand.nodes[hand.a].operations.pending.values()
     assert answer is None
     assert op.ownership == hand.r1
-    assert op.acked_by == {hand.a: hand.a}
+    assert op.replication.acked_by == {hand.a: hand.a}
     assert hand.nodes[hand.a].stats["questions_retargeted"] == 1
     hand.release()
     hand.run(4)

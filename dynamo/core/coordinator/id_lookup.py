@@ -1,0 +1,143 @@
+"""The LOOKUP phase of a put: asks other nodes for its put id and their rows before it is stored.
+
+A retry must not get a second dot if an earlier attempt was stored and superseded (D5). The returned
+rows also bring a coordinator up to date. A node that does not respond delays the put, but does not
+fail it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.coordinator.failback import Failback
+from dynamo.core.coordinator.local_copy import LocalCopy
+from dynamo.core.coordinator.put_state import LOOKUP, PREPARE, PutOperation
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.quorum import levels
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+
+
+class IdLookup:
+    """Handles the puts that wait for ID_IS, and passes each to `proceed` afterwards."""
+
+    def __init__(self, context: NodeContext, proceed: Callable[[PutOperation], None]) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
+        self._operations = context.component(Operations)
+        self.replies = context.component(Replies)
+        self._table = context.component(OwnershipTable)
+        self._copy = context.component(LocalCopy)
+        self._failback = context.component(Failback)
+        self._proceed = proceed
+
+    def is_synced_reader(self, op: PutOperation) -> bool:
+        """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
+        if op.ownership.next and self._me not in op.ownership.readers:
+            return False
+        return self._replica.identity.counts_toward_r(op.partition)
+
+    def ask_quorum(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
+        """Ask these nodes, and wait for a quorum. Return False if no response is needed."""
+        enough = levels.id_lookup_size(self._config, len(op.local.readers))
+        needed = min(enough - (1 if self_counts else 0), len(nodes))
+        if needed > 0:
+            self.ask(op, nodes, needed)
+        return needed > 0
+
+    def ask(self, op: PutOperation, nodes: list[str], needed: int) -> None:
+        """Ask these nodes, and wait for `needed` responses."""
+        op.enter(LOOKUP, self)
+        op.lookups_needed = needed
+        for name in nodes:
+            self._send(op, name)
+
+    def _send(self, op: PutOperation, name: str) -> None:
+        op.waiting[name] = ""
+        if round_trip_ms := self._detector.round_trip_ms([name]):
+            timeout_ms = self._config.replica_timeout_ms
+            op.retry_at_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
+        lookup = m.AskId(
+            op.req,
+            self._operations.remaining_ms(op),
+            op.key,
+            *op.ownership.epoch,
+            put_id=op.value[dvv.PUT_ID],
+            failback_ms=self._failback.remaining_ms(),
+        )
+        self.replies.ahead.append((name, lookup))
+
+    def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
+        op = self._operations.pending.get(message.req)
+        if not isinstance(op, PutOperation) or op.phase != LOOKUP or sender not in op.waiting:
+            return
+        del op.waiting[sender]
+        self._failback.on_id_is(op, sender, message)
+        if message.obj:
+            self._copy.merge_remote(op, message.obj)
+        if message.known and not self._copy.has_put(op):
+            # The put was applied and superseded, even if the returned row does not show it. A new
+            # dot would make it reappear next to the value that replaced it.
+            self._replica.ids.remember(op.value[dvv.PUT_ID], op.partition)
+        if message.known:
+            self._stats["ids_found"] += 1
+            op.purged_actors = []
+        op.lookups_needed -= 1
+        if message.known or not op.lookups_needed:
+            self._finish(op)
+
+    def _finish(self, op: PutOperation) -> None:
+        op.phase = PREPARE
+        op.waiting.clear()
+        self._proceed(op)
+
+    def on_timeout(self, op: PutOperation, now_ms: int) -> int:
+        """Stop waiting for responses, and continue the put."""
+        due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
+        if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
+            return due_ms
+        self._stats["questions_unanswered"] += 1
+        op.purged_actors = []
+        self._finish(op)
+        timeout_ms = self._config.replica_timeout_ms
+        if op.may_degrade:
+            timeout_ms = self._operations.wait_per_node_ms(op, timeout_ms, 0)
+        return now_ms + timeout_ms
+
+    def on_deadline(self, op: PutOperation) -> None:
+        """Do nothing, because only the operation table refers to the put."""
+
+    def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
+        """Repeat the lookup after an epoch rejection, using the current replicas.
+
+        Nothing is replicated yet, because an acknowledgement now would count for a later object.
+        """
+        if op.ownership is self._table.ownerships[op.partition]:
+            self._stats["asked_again"] += 1
+            self._send(op, peer)
+            return
+        self._stats["questions_retargeted"] += 1
+        self._operations.close(op)
+        op.purged_actors = []
+        op.waiting.clear()
+        op.target_replicas(self._routing)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        nodes = self._detector.in_order([name for name in op.local.readers if name != self._me])
+        if not op.is_owner:
+            nodes += self._routing.fallbacks(op.partition)
+        if not self.ask_quorum(op, nodes, op.is_owner and self.is_synced_reader(op)):
+            self._finish(op)
+
+    def on_replicate_ok(self, op: PutOperation, sender: str, message: m.ReplicateOk) -> None:
+        """Ignore the response, because nothing has been replicated yet."""

@@ -1,0 +1,40 @@
+"""What the caller of a put asked for. The progress of the write is in `put_state`."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import msgspec
+
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.requests import Rejected
+
+
+class PutOptions(msgspec.Struct, frozen=True, gc=False):
+    """The options of `messages.Put`, after the bucket's defaults. A TTL is part of the value."""
+
+    mode: int
+    flags: int
+    w: int
+    pw: int
+    sites: int  # 0 for only the local site
+
+    def is_satisfied_by(self, other: PutOptions) -> bool:
+        """Whether this put may count as overwritten by `other`, and share its outcome (C6).
+
+        All options must be equal. A weaker put would be acknowledged too early, and a stricter one
+        could fail where this one succeeds. The TTLs may differ, because an overwrite replaces the
+        expiry along with the value, unless it inherits the expiry.
+        """
+        is_plain = m.is_plain_overwrite(self.flags) and not self.flags & m.KEEP_TTL
+        return is_plain and self == other
+
+
+@lru_cache(maxsize=256)
+def put_options(mode: int, flags: int, w: int, pw: int, sites: int) -> PutOptions:
+    """Return the validated options, or raise `Rejected`. Levels are checked against the ring."""
+    if mode not in (m.CAUSAL, m.AUTO, m.BLIND):
+        raise Rejected(m.INVALID, "the put has an invalid mode")
+    if flags & m.UPDATE and (flags & m.DELETE or mode != m.CAUSAL):
+        raise Rejected(m.INVALID, "a CRDT update must use causal mode and cannot be a delete")
+    return PutOptions(mode, flags, w, pw, 0 if sites == 1 else sites)
