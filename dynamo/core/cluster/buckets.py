@@ -53,14 +53,20 @@ def properties_of(properties: Known, key: bytes) -> Properties:
     return properties.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
 
 
-def with_defaults(properties: Properties, request: m.Put | m.Get, owners: int) -> m.Put | m.Get:
-    """Apply bucket defaults to a request. `owners` is the key's current replica count."""
+def with_defaults(
+    properties: Properties, request: m.Put | m.Get, owners: int, forwarded: bool = False
+) -> m.Put | m.Get:
+    """Apply bucket defaults to a request. `owners` is the key's current replica count.
+
+    A put with the client's own TTL gets NO_TTL, which distinguishes it from an equal default.
+    """
     if isinstance(request, m.Get):
         return replace(request, r=request.r or min(properties.r, owners))
     exempt = request.flags & (DELETE | UPDATE | m.NO_TTL)
     expires = not exempt and request.value[:1] != crdt.CRDT_TAG
     ttl_ms = request.ttl_ms or properties.ttl_ms * expires
-    return replace(request, w=request.w or min(properties.w, owners), ttl_ms=ttl_ms)
+    flags = request.flags | (m.NO_TTL if request.ttl_ms and not forwarded else 0)
+    return replace(request, w=request.w or min(properties.w, owners), ttl_ms=ttl_ms, flags=flags)
 
 
 def mismatch(properties: Properties, message: Message) -> str:

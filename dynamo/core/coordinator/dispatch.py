@@ -68,7 +68,7 @@ class Dispatch:
         try:
             self._check_key(request.key)
             if self._cluster.properties:
-                request = cast(m.Get, self._with_bucket_defaults(request))
+                request = cast(m.Get, self._with_bucket_defaults(request, forwarded=False))
         except Rejected:
             return None
         return self._serving.direct_read(request)
@@ -115,7 +115,7 @@ class Dispatch:
                 self._pacer.submit(client, request, deadline_ms, start)
                 return
             if self._cluster.properties:  # of any bucket
-                request = self._with_bucket_defaults(request)
+                request = self._with_bucket_defaults(request, forwarded)
             if isinstance(request, m.Put):
                 if request.ttl_ms and (why := self._releases.why_ttl_unsupported(request)):
                     raise Rejected(INVALID, why)
@@ -178,7 +178,7 @@ class Dispatch:
                 KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
-    def _with_bucket_defaults(self, request: m.Put | m.Get) -> m.Put | m.Get:
+    def _with_bucket_defaults(self, request: m.Put | m.Get, forwarded: bool) -> m.Put | m.Get:
         """Return the request, with its bucket's properties as the defaults."""
         properties = properties_of(self._cluster.properties, request.key)
         if properties is NO_PROPERTIES:
@@ -187,4 +187,5 @@ class Dispatch:
         if why:
             raise Rejected(WRONG_TYPE, why)
         partition = ring.partition_of(request.key, self._table.partitions)
-        return with_defaults(properties, request, len(self._table.local(partition).write_sets[0]))
+        owners = len(self._table.local(partition).write_sets[0])
+        return with_defaults(properties, request, owners, forwarded)
