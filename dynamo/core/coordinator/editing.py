@@ -74,7 +74,9 @@ class Edit:
             raise Rejected(WRONG_TYPE, "the result is not a 64-bit integer")
         stamp_ms = max(value[dvv.STAMP_MS], newest[dvv.STAMP_MS])
         result = value[dvv.PUT_ID], 0, stamp_ms, 0, payload
-        return with_expiry(result, KEEP_TTL, [], {}, [newest], self._default_ttl_ms)
+        # An inferred default may be the entry's own timeout, and a rate limit must expire.
+        default_ttl_ms = self._default_ttl_ms if newest[dvv.FLAGS] & dvv.KNOWN_TTL else 0
+        return with_expiry(result, KEEP_TTL, [], {}, [newest], default_ttl_ms)
 
     def _merged_session(
         self, change: web_session.Record, value: dvv.Value, visible: list[dvv.Value]

@@ -1,8 +1,16 @@
-"""The expiry of a value that rewrites others, as `modify`, a merge or a CRDT update does."""
+"""The expiry of a value that rewrites others, as `modify`, a merge or a CRDT update does.
+
+A rewrite renews an expiry from the bucket's default TTL, and keeps any other. A value's flags
+therefore record the origin of its expiry:
+
+    KNOWN_TTL                the client's own TTL, even if it equals the default
+    KNOWN_TTL | DEFAULT_TTL  the default
+    no KNOWN_TTL             from a node before 0.6.0. A TTL that equals the default counts as it
+"""
 
 from __future__ import annotations
 
-from dynamo.core.base.messages import KEEP_TTL, UPDATE
+from dynamo.core.base.messages import KEEP_TTL, NO_TTL, UPDATE
 from dynamo.core.values import dvv
 
 
@@ -17,7 +25,7 @@ def with_expiry(
     """Return a put's value with its final expiry. `visible` has the live values of `clock`.
 
     With KEEP_TTL, and in a CRDT update without a TTL, it inherits the latest expiry of the values
-    that it replaces, if all of them expire. An expiry from the bucket's default TTL is renewed.
+    that it replaces, if all of them expire. With NO_TTL, its own expiry is not the default.
     """
     put_id, value_flags, stamp_ms, expires_ms, payload = value
     replaced: list[dvv.Value] = []
@@ -27,18 +35,26 @@ def with_expiry(
     elif flags & KEEP_TTL:
         siblings = dvv.ids_of(dvv.discard(clock, context))
         replaced = [old for old in visible if old[dvv.PUT_ID] not in siblings]
+    origin = dvv.KNOWN_TTL
     if replaced and all(old[dvv.EXPIRES_MS] for old in replaced):
-        expires_ms = max(
-            stamp_ms + default_ttl_ms if _has_default(old, default_ttl_ms) else old[dvv.EXPIRES_MS]
-            for old in replaced
-        )
-    if default_ttl_ms and expires_ms == stamp_ms + default_ttl_ms:
-        value_flags |= dvv.DEFAULT_TTL  # last write wins may still advance the timestamp
+        expires_ms, origin = max(_inherited(old, stamp_ms, default_ttl_ms) for old in replaced)
+    elif default_ttl_ms and expires_ms == stamp_ms + default_ttl_ms:
+        if flags & KEEP_TTL:  # the client copied the TTL from a value that this node lacks
+            origin = dvv.DEFAULT_TTL
+        elif not flags & NO_TTL:
+            origin |= dvv.DEFAULT_TTL
+    if expires_ms and not value_flags & dvv.CRDT:
+        value_flags |= origin
     return put_id, value_flags, stamp_ms, expires_ms, payload
 
 
-def _has_default(value: dvv.Value, default_ttl_ms: int) -> bool:
-    """Whether a value's expiry is from the default TTL. Nodes before 0.5.0 do not set the flag."""
-    _, flags, stamp_ms, expires_ms, _ = value
-    is_marked = bool(flags & dvv.DEFAULT_TTL)
-    return bool(default_ttl_ms) and (is_marked or expires_ms - stamp_ms == default_ttl_ms)
+def _inherited(old: dvv.Value, now_ms: int, default_ttl_ms: int) -> tuple[int, int]:
+    """Return the expiry that a rewrite inherits from a value, and the flags for its origin."""
+    _, flags, stamp_ms, expires_ms, _ = old
+    is_known = flags & dvv.KNOWN_TTL
+    is_default = flags & dvv.DEFAULT_TTL or (
+        not is_known and expires_ms - stamp_ms == default_ttl_ms
+    )
+    if default_ttl_ms and is_default:
+        return now_ms + default_ttl_ms, is_known | dvv.DEFAULT_TTL
+    return expires_ms, dvv.KNOWN_TTL
