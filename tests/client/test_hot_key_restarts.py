@@ -30,7 +30,7 @@ def test_a_put_with_sites_is_not_acknowledged_through_a_local_put():
 )
 def test_a_planned_restart_leaves_one_value(nodes, restarts):
     with dynamo.sim.Ring(nodes=nodes, partitions=8, seed=3) as ring:
-        replicas, done = ring.client().put("k", "first", w="all").acked, []
+        replicas, done = ring.client().put("k", "first", w="all").acked_by, []
 
         def write(number, kv):
             for version in count():
@@ -54,14 +54,14 @@ def test_a_planned_restart_leaves_one_value(nodes, restarts):
 
 def test_a_substitute_coordinates_again_if_the_restarted_primary_fails():
     with dynamo.sim.Ring(nodes=3, partitions=1) as ring:
-        primary = ring.client().put("k", 1).acked[0]
+        primary = ring.client().put("k", 1).acked_by[0]
         ring.stop(primary)
-        substitute = ring.client().put("k", 2).acked[0]
+        substitute = ring.client().put("k", 2).acked_by[0]
         ring.start(primary)
         began = ring.now
         ring.client(via=primary).put("k", 3)
-        assert ring.client(via=substitute).put("k", 4).acked[0] == primary
+        assert ring.client(via=substitute).put("k", 4).acked_by[0] == primary
         ring.kill(primary)
-        assert ring.client(via=substitute).put("k", 5).acked[0] == substitute
+        assert ring.client(via=substitute).put("k", 5).acked_by[0] == substitute
         assert ring.now - began < FAILBACK_MS / 1000
         assert ring.client().read("k").siblings == [5]

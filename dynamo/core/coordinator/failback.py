@@ -41,7 +41,7 @@ class Failback:
         self._started_ms = context.started_ms
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
-        self._identity = context.component(Replica).identity
+        self._is_restart = context.component(Replica).identity.boot > 1
         self.until_ms = context.started_ms + FAILBACK_MS  # after this, neither role has any work
         self.has_substituted = False  # it has coordinated a put without being the primary
         self.forwards_until_ms = 0  # a substitute may forward a put to this node until then
@@ -51,7 +51,7 @@ class Failback:
     def remaining_ms(self) -> int:
         """The rest of this node's own failback, or 0."""
         left_ms = self._started_ms + FAILBACK_MS - self._turn.now_ms
-        return left_ms if left_ms > 0 and self._identity.boot > 1 else 0
+        return left_ms if left_ms > 0 and self._is_restart else 0
 
     def returning_primary(self, op: PutOperation) -> str:
         """The restarted replica that should coordinate this overwrite instead, or ""."""

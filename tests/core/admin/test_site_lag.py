@@ -41,7 +41,7 @@ def assert_covers_until_healed(hand, written_ms):
 
 
 def put(hand, via="n1", **options):
-    assert isinstance(hand.put(via, mode=m.BLIND, ms=3, **options), m.PutOk)
+    assert isinstance(hand.put(via, ms=3, **options), m.PutOk)
     return hand.now
 
 
