@@ -310,7 +310,8 @@ class ConflictError(DynamoError):
     """The key has concurrent values and no merge function resolves them.
 
     `siblings` holds the values of `key`, newest first, and `context` covers them. `resolve`
-    replaces exactly these (await it with the asyncio client).
+    replaces exactly these (await it with the asyncio client). A delete also raises this error if a
+    counter has changed since the caller read the key.
     """
 
     _resolve: LocalFunction | None

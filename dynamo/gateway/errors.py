@@ -11,6 +11,7 @@ from dynamo.web.responses import HttpError
 # The first match wins. Any other error is a 503.
 STATUSES: dict[type[Exception], int] = {
     errors.AccessDenied: 403,
+    errors.ConflictError: 409,
     errors.WrongType: 409,
     errors.TooManySiblings: 409,
     errors.PreconditionFailed: 412,

@@ -6,11 +6,13 @@ has read before. The newest sibling wins, which needs no bucket property.
 Integers are pickled with a fixed width, so that a node can increment them without unpickling (see
 `core.coordinator.editing`). Every release can load that form.
 
-With `always_available`, even the conditional calls degrade: a cache is not a lock in any case.
+With `always_available`, even the conditional calls degrade: a cache is not a lock in any case. A
+delete that reaches no replica raises an error, and one without a quorum logs a warning.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -20,14 +22,24 @@ from typing import cast
 
 from dynamo.client import merge
 from dynamo.client.api.blocking import Bucket
+from dynamo.client.calls import writing
 from dynamo.client.calls.edits import EditRejected, edit
+from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.results import Results
 from dynamo.client.causality.callers import request
 from dynamo.client.encoding.codec import RAW, Coder
-from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken, QuorumUnavailable
+from dynamo.client.errors import (
+    ConfigurationError,
+    ConflictError,
+    OperationError,
+    Overtaken,
+    QuorumUnavailable,
+)
 from dynamo.core.base.messages import VALUE_PAYLOAD
 from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
+
+log = logging.getLogger("dynamo.integrations")
 
 BUCKET = "cache"
 KEY_BYTES_MAX = 512  # longer keys are hashed
@@ -84,11 +96,11 @@ class Cache:
         return self._key(key) in self._bucket
 
     def set(self, key: str, data: bytes, ttl: Ttl) -> None:
+        if _is_expired(ttl):
+            self.delete_many([key])
+            return
         with request():
-            if _is_expired(ttl):
-                self._bucket.delete(self._key(key))
-            else:
-                self._bucket.put(self._key(key), data, ttl=ttl)
+            self._bucket.put(self._key(key), data, ttl=ttl)
 
     def add(self, key: str, data: bytes, ttl: Ttl) -> bool:
         if _is_expired(ttl):
@@ -110,17 +122,22 @@ class Cache:
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
+        calls = self._bucket._calls
         try:
             with request():
-                return self._bucket.pop(self._key(key), None) is not None
+                flow = with_degraded(writing.pop(calls, self._key(key), None))
+                data, degraded = calls.driver.run(flow)
         except Overtaken:
             self.delete_many([key])
             return True
         except QuorumUnavailable:
-            if not self._bucket._calls.availability:
+            if not calls.availability:
                 raise
-            self.delete_many([key])  # no replica can say whether it had a value
+            self.delete_many([key])  # without a replica, this succeeds only under last write wins
             return False
+        if degraded:
+            _warn_degraded_delete()
+        return data is not None
 
     def increment(self, key: str, delta: object, change: Callable[[bytes | None], bytes]) -> bytes:
         """Have a node add `delta` to an integer. Otherwise, `update` the value with `change`.
@@ -182,7 +199,18 @@ class Cache:
 
     def delete_many(self, keys: Iterable[str]) -> None:
         with request():
-            _checked(self._bucket.delete_many(map(self._key, keys)))
+            results = self._bucket.delete_many(map(self._key, keys))
+            if self._bucket._calls.availability:
+                for stored, error in results.failed.items():
+                    if isinstance(error, QuorumUnavailable):
+                        self._delete_from_fallbacks(stored)
+        if any(written.degraded for written in _checked(results).found.values()):
+            _warn_degraded_delete()
+
+    def _delete_from_fallbacks(self, stored: bytes) -> None:
+        """Try to stop serving a value that was set while no replica was reachable."""
+        with suppress(OperationError):
+            self._bucket.delete(stored, context=self._bucket.read(stored).context)
 
     def clear(self) -> None:
         with request():
@@ -191,6 +219,10 @@ class Cache:
 
 def _is_expired(ttl: Ttl) -> bool:
     return ttl is not None and ttl <= 0
+
+
+def _warn_degraded_delete() -> None:
+    log.warning("deleted from a cache without a quorum: a value on unreachable nodes may survive")
 
 
 def _checked(results: Results) -> Results:

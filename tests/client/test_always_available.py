@@ -114,12 +114,6 @@ def test_by_default_each_side_reads_only_keys_with_two_replicas_there_but_writes
         kv.put_many(dict.fromkeys(KEYS, "new"), context=None).check()
 
 
-def test_a_value_that_is_deleted_without_any_replica_returns(five):
-    five.cut().small.delete(five.none)
-    five.heal()
-    assert five.strict[five.none] == ["tea"]
-
-
 def test_a_read_is_degraded_exactly_if_it_lacks_a_quorum(five):
     kv = five.cut().small
     assert (kv.read(five.two).value, kv.read(five.two).degraded) == (["tea"], False)
@@ -149,7 +143,7 @@ def test_a_lone_fallback_node_returns_its_value_but_not_its_tombstone(five):
     assert kv.put(five.none, ["jam"]).degraded
     entry = kv.read(five.none)
     assert (entry.value, entry.degraded) == (["jam"], True)
-    assert kv.delete(five.none).degraded
+    assert kv.delete(five.none, context=entry.context).degraded
     with pytest.raises(dynamo.QuorumUnavailable):
         kv.get(five.none)
     assert kv.modify(five.none, append("milk"), []) == ["milk"]
@@ -172,7 +166,7 @@ def test_a_replica_that_lost_its_disk_does_not_report_keys_as_missing(three):
 
 CALLS = {
     "put": lambda kv, key: kv.put(key, ["jam"]),
-    "delete": lambda kv, key: kv.delete(key),
+    "delete": lambda kv, key: kv.delete(key, context=kv.put(key, ["jam"], context=None).context),
     "modify": lambda kv, key: kv.modify(key, append("jam"), []),
     "increment": lambda kv, key: kv.bucket("crdts").counter(key).increment(),
     "set add": lambda kv, key: kv.bucket("crdts").set(key).add("jam"),

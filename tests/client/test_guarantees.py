@@ -165,12 +165,18 @@ SUFFICIENT = {
     "any node": {*SIDES},
     "two nodes": {"two nodes", "two replicas"},
     "one replica": {"one replica", "two replicas"},
+    "two nodes with a replica": {"two replicas"},
     "two replicas": {"two replicas"},
 }
 # Call -> the function, and what it needs by default and with `always_available`.
 CALLS = {
     "put": (lambda kv: kv.put(KEY, "new"), "two nodes", "any node"),
-    "delete": (lambda kv: kv.delete(KEY), "two nodes", "any node"),
+    "delete": (lambda kv: kv.delete(KEY), "two nodes with a replica", "one replica"),
+    "delete with context": (
+        lambda kv: kv.delete(KEY, context=kv.put(KEY, "new").context),
+        "two nodes",
+        "any node",
+    ),
     "increment": (lambda kv: kv.counter(KEY).increment(), "two nodes", "any node"),
     "set add": (lambda kv: kv.set(KEY).add("jam"), "two nodes", "any node"),
     "get": (lambda kv: kv.get(KEY), "two replicas", "one replica"),
@@ -229,7 +235,7 @@ def test_each_call_needs_what_the_table_of_network_partitions_says(failure, side
                 pass
             except dynamo.QuorumTimeout as error:
                 # A fallback node cannot rule out that an earlier attempt was stored elsewhere.
-                if not (error.maybe_applied and side == "any node"):
+                if not (error.maybe_applied and not replica_count):
                     raise
     needs = {name: row[1 + always_available] for name, row in CALLS.items()}
     assert succeeded == {name for name in CALLS if side in SUFFICIENT[needs[name]]}

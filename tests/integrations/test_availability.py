@@ -353,6 +353,8 @@ def test_a_cache_without_any_replica_accepts_writes_but_reports_no_miss(five):
     for call in cache.get, cache.incr, lambda key: cache.add(key, 1):
         with pytest.raises(dynamo.QuorumUnavailable):
             call(key)
-    assert cache.delete(key) is False
     cache.set(key, 1)
-    assert (cache.incr(key), cache.get(key), cache.delete(key)) == (2, 2, True)
+    assert (cache.incr(key), cache.get(key)) == (2, 2)
+    for call in cache.delete, cache.get:  # the delete removes this side's value, and still raises
+        with pytest.raises((dynamo.QuorumUnavailable, dynamo.QuorumTimeout)):
+            call(key)

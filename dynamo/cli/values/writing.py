@@ -344,6 +344,8 @@ def _write(
     try:
         written = write()
     except ConflictError as conflict:
+        if len(conflict.siblings) < 2:  # a CRDT that has changed since the read of a delete
+            raise
         return _report_conflict(shell, key, bucket, conflict)
     shell.note_degraded(written.degraded)
     token = written.context.to_token() if written.context is not None else None

@@ -181,7 +181,11 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
-        """Delete a key. A missing key is not an error. The options are those of `put`."""
+        """Delete a key. A missing key is not an error. The options are those of `put`.
+
+        After a read, or with `context`, it removes only what was read, also from a CRDT. Otherwise
+        it needs a replica of the key, even with `always_available`, except under last write wins.
+        """
         options = WriteArgs(w, pw, sloppy, durable, timeout=timeout, sites=sites)
         flow = operations.delete(self._calls, key, context, options, if_match)
         return self._driver.run(explained(flow) if explain else flow)
@@ -253,7 +257,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         `fn` receives `default` if the key has no value. If another client writes first, `fn` is
         called again with the new value; Overtaken is raised if that continues until the timeout.
         This is not a lock: during node failures or network partitions, two calls can succeed and
-        create siblings. The existing expiry is kept unless `ttl` is given.
+        create siblings. The existing expiry is kept unless `ttl` is given. With a merge function
+        that discards siblings, it needs a quorum even with `always_available` (see `dynamo.merge`).
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         value: T = self._driver.run(writing.modify(self._calls, key, fn, default, options, merge))

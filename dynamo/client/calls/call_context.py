@@ -27,6 +27,8 @@ from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 from dynamo.core.values.dvv import Context as Versions
 
 
@@ -244,6 +246,26 @@ class CallContext:
         if self.session is None:
             return op
         return (yield from self.session.fresh(full, op))
+
+    def classify_read(self, op: Op) -> None:
+        """Record whether a get's context is partial. Call this before the read itself is recorded.
+
+        A context that includes the caller's earlier read of a replica is not.
+        """
+        shared, response = self.callers.shared, op.response
+        if response is None:
+            return
+        if not response.no_replica:
+            shared.record_complete(response.context)
+            return
+        seen = self.context_cache().get(op.key, op.ended_ms)
+        if (
+            seen is None
+            or not seen.is_read
+            or shared.is_partial(seen.context)
+            or not covers(peek(response.context), peek(seen.context))
+        ):
+            shared.record_partial(response.context)
 
     def read_before_write(self, op: Op) -> m.GetOk:
         """Return the response to a finished get that only prepares a write, or raise its error.

@@ -228,8 +228,10 @@ def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
     full = calls.full_key(key)
     contexts, began = calls.context_cache(), logical_time()
-    read: m.GetOk = response_of((yield from _read(calls, full, calls.deadline_ms())))
+    op = yield from _read(calls, full, calls.deadline_ms())
+    read: m.GetOk = response_of(op)
     decoded = _shown(key, cv.decode(_payload(key, read, kind)))
+    calls.classify_read(op)
     contexts.read(full, began, read.context, calls.clock.now_ms())
     return decoded
 

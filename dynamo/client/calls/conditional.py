@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from dynamo.client.calls import writing
+from dynamo.client.calls import deleting, writing
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.overwrite import is_last_round, next_round
@@ -104,6 +104,8 @@ def replace(
             key=key,
             hint=OLD_READ if calls.has_switched_ring() else REAPPLY,
         )
+    if params.flags & m.DELETE:
+        op = yield from deleting.finish_conditional(calls, key, op)
     return writing.record_write(calls, key, op.key, op, response_of(op), contexts)
 
 

@@ -66,6 +66,7 @@ def get(
         op = yield from calls.fresh(full, op)
     response: m.GetOk = response_of(op)
     context, values = response.context, response.values
+    calls.classify_read(op)
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
     if len(values) < 2:
@@ -141,6 +142,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) ->
     full, context, values = op.key, response.context, response.values
     siblings = calls.decode_all(key, values)
     contexts = calls.context_cache()
+    calls.classify_read(op)
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
     contexts.read(full, began, context, op.ended_ms, len(values))

@@ -6,7 +6,7 @@
     context=None                           nothing
     modify, pop, setdefault                only the value they read; they retry if it has changed
 
-`callers` identifies the caller.
+`callers` identifies the caller. `deleting` checks that a delete takes effect.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client import merge as merges
+from dynamo.client.calls import deleting
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
@@ -26,7 +27,14 @@ from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Written, etag_of_payload
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
-from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
+from dynamo.client.errors import (
+    ConflictError,
+    ContextLost,
+    KeyMissing,
+    Overtaken,
+    QuorumUnavailable,
+    WrongType,
+)
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
@@ -59,7 +67,8 @@ def put(
         params = params.with_flags(calls.availability)
     if context is AUTO:
         seen = contexts.get(full, calls.clock.now_ms())
-        if seen is None or not seen.is_read:
+        is_delete = params.flags & m.DELETE
+        if seen is None or not seen.is_read or (is_delete and shared.is_partial(seen.context)):
             is_forgotten = contexts.has_forgotten(full)
             # After a forgotten read, only the caller's own last write is safe to replace silently.
             token = (seen.context if seen else b"") if is_forgotten else shared.last_context(full)
@@ -72,6 +81,9 @@ def put(
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
             response = _put_response(calls, op, contexts)
+            if is_delete:
+                op = yield from _finish_unread_delete(calls, key, op, is_forgotten)
+                response = response_of(op)
             return record_write(calls, key, full, op, response, contexts, False, params.payload)
         mode, token = m.CAUSAL, seen.context
     elif context is None:
@@ -94,7 +106,20 @@ def put(
         yield repeat
         if repeat.response is not None:  # otherwise they remain siblings
             op, response = repeat, response_of(repeat)
+    if response.values and params.flags & m.DELETE:
+        op = yield from deleting.remove_read_changes(calls, key, op)
+        response = response_of(op)
     return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
+
+
+def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bool) -> Flow[Op]:
+    """Complete an acknowledged delete of the current value, and return its last write."""
+    yield from deleting.check_replica(calls, key, op)
+    response = response_of(op)
+    must_choose = calls.merge is merges.raise_ and len(response.values) > 1
+    if response.values and not (response.overwritten or is_forgotten or must_choose):
+        op = yield from deleting.delete_survivors(calls, op)
+    return (yield from deleting.remove_read_changes(calls, key, op))
 
 
 def _plain(params: PutParams) -> PutParams:
@@ -212,6 +237,12 @@ def record_write(
     if not contexts.updates_shared or response.overwritten or (values and not is_read):
         shared.record_context(full, context, len(values))
     fallbacks = dict(response.stand_ins) if response.stand_ins else {}
+    if (
+        fallbacks
+        and deleting.was_stored_without_replica(response)
+        and shared.is_partial(op.context)
+    ):
+        shared.record_partial(covered)
     degraded = bool(response.degraded)
     if values:
         return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
@@ -361,6 +392,9 @@ def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
     current: list[Any] = []
 
     def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
+        if not values and calls.callers.shared.is_partial(context):
+            text = f"no replica can confirm that {key!r} has no value; nothing was done"
+            raise QuorumUnavailable(text, op="delete", key=key, hint="Try again later")
         current[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
         return (b"", m.DELETE) if values else None
 
@@ -417,6 +451,7 @@ def read_modify_write(
         began_ms = op.started_ms
         op = yield from calls.fresh(full, op)
         read: m.GetOk = calls.read_before_write(op) if has_default else response_of(op)
+        calls.classify_read(op)
         if read.degraded:  # looking for a quorum again would use up the remaining time
             params = params.with_flags(m.DEGRADE)
         context, values = read.context, read.values
@@ -438,6 +473,9 @@ def read_modify_write(
                 op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
                 response = yield from _sent(calls, op, contexts)
             if not isinstance(response, m.Conflict):
+                if flags & m.DELETE:
+                    op = yield from deleting.finish_conditional(calls, key, op)
+                    response = response_of(op)
                 record_write(calls, key, full, op, response, contexts)
                 return (op, response) if response.values else None
             if op.maybe_applied:

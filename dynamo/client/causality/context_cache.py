@@ -19,6 +19,9 @@ Unknown outcomes. A put that got no response may have been stored, and none of t
 covers it. Its value is remembered. If the only siblings of the next acknowledged put are such
 values, that put is repeated to replace them. A request or session never replaces another caller's
 value this way, because that caller may have repeated its put successfully in another process.
+
+Partial contexts. A read that only fallback nodes served says nothing about the replicas' versions.
+A delete with its context would leave them in place, so it counts as a delete without a read.
 """
 
 from __future__ import annotations
@@ -184,6 +187,7 @@ class SharedContexts:
         "_keys",
         "_limit",
         "_lock",
+        "_partial",
         "_unknown_outcomes",
         "archive",
         "is_shared",
@@ -194,6 +198,7 @@ class SharedContexts:
         self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
         # Full key -> the scope and payload of each put that may have been stored.
         self._unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
+        self._partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
         self._limit = limit
         self._lock = lock
         self.archive = Archive(lock)
@@ -238,6 +243,23 @@ class SharedContexts:
         """Record the context of a response, unless it covers siblings, which must be read first."""
         with self._lock:
             self._of(key).last_context = context if values < 2 else b""
+
+    def is_partial(self, context: bytes) -> bool:
+        """Whether a context is not based on any replica's versions."""
+        return not context or context in self._partial
+
+    def record_partial(self, context: bytes) -> None:
+        """Remember that a context is not based on any replica's versions."""
+        with self._lock:
+            self._partial[context] = None
+            if len(self._partial) > self._limit:
+                self._partial.popitem(last=False)
+
+    def record_complete(self, context: bytes) -> None:
+        """Record that a replica has returned this context."""
+        if self._partial:
+            with self._lock:
+                self._partial.pop(context, None)
 
     def record_unknown_outcome(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
         """Remember the value of a put whose outcome is unknown."""

@@ -290,6 +290,7 @@ class GetOk(WithValues, tag=17):
     check: bytes = b""  # the stored record's checksum
     identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)
     degraded: int = 0  # 1: fewer than R responses counted
+    no_replica: int = 0  # 1: no synced replica responded; 0 before 0.6.0
 
 
 class Conflict(WithValues, tag=18):

@@ -637,7 +637,8 @@ class Reads:
             op.result = dvv.merge(op.result, dvv.decode(current))
         visible = self._visibility.visible_values(op.result, op.last_write_wins)
         degraded = len(op.acked) < op.r
-        if degraded and not visible and not any(name in op.owners for name in op.acked):
+        no_replica = set(op.acked).isdisjoint(op.owners)
+        if degraded and not visible and no_replica:
             text = "no synced replica responded, and no other node has a value"
             self.replies.fail(op.client, op.client_req, m.NO_REPLICA, text, op.r, len(op.acked))
             return
@@ -656,6 +657,7 @@ class Reads:
                 responded,
                 identical=int(dvv.are_identical(visible)),
                 degraded=int(degraded),
+                no_replica=int(no_replica),
             ),
             op.step,
         )

@@ -138,6 +138,11 @@ def merge_contexts(a: Context, b: Context) -> Context:
     return {actor: max(a.get(actor, 0), b.get(actor, 0)) for actor in {**a, **b}}
 
 
+def covers(a: Context, b: Context) -> bool:
+    """Whether context `a` includes everything in `b`."""
+    return all(a.get(actor, 0) >= n for actor, n in b.items())
+
+
 def uncovered_dots(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
     """The dots that `known` does not cover."""
     return frozenset(dot for dot in dots if dot[1] > known.get(dot[0], 0))
@@ -309,6 +314,13 @@ def _value(kind: int, store: DotStore, decode: Callable[[bytes], Any]) -> Any:
     if kind == REGISTER:
         return decode(max((f, dot) for dot, f in store.items())[0][1]) if store else None
     return {name: _value(below, store[below, name], decode) for below, name in sorted(store)}
+
+
+def has_mixed_sum(kind: int, store: DotStore, seen: Context) -> bool:
+    """Whether a counter has a running sum that `seen` may cover only in part."""
+    if kind == MAP:
+        return any(has_mixed_sum(field[0], below, seen) for field, below in store.items())
+    return kind == COUNTER and any(0 < seen.get(actor, 0) < n for actor, n, _ in store)
 
 
 # --- serialization
