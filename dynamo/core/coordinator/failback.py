@@ -55,8 +55,8 @@ class Failback:
 
     def returning_primary(self, op: PutOperation) -> str:
         """The restarted replica that should coordinate this overwrite instead, or ""."""
-        if op.request.attempt or op.maybe_applied or type(op.client) is tuple:
-            return ""  # a retry may have come from there, and a replica never forwards again
+        if op.maybe_applied or type(op.client) is tuple:
+            return ""  # a put is forwarded only once
         for name in replicas_before(self._me, op.local.readers):
             if self._detector.state(name) is UP:
                 return name if self._returning.get(name, 0) > self._turn.now_ms else ""
