@@ -46,6 +46,7 @@ class LossLimits:
         self._w = w
         self._lost: dict[str, None] = {}  # hosts that lost an unspecified set of rows
         self._rows: dict[bytes, dict[str, None]] = {}  # storage key -> hosts that lost its row
+        self._lost_sites: dict[str, None] = {}
 
     def may_lose(self, name: str) -> bool:
         """Return whether this disk may lose arbitrary data. If so, count it as lost."""
@@ -79,15 +80,19 @@ class LossLimits:
     def lose_site(self, site: str) -> bool:
         """Return whether a site may lose all its disks. If so, excuse its unsent writes.
 
-        Another site must be complete. A write was sent if a quorum of such a site has it.
+        Another site must be complete and never lost. A write was sent if a quorum there has it.
         """
         world, network = self._world, self._world.network
         sites = dict.fromkeys(map(network.site_of, world.running))
-        others = [other for other in sites if other != site and self.copies(other) > 1]
+        lost = {**self._lost_sites, site: None}
+        others = [other for other in sites if other not in lost and self.copies(other) > 1]
         if not others:
             return False
+        self._lost_sites = lost
         for write in world.oracle.writes.values():
-            if write.scope.site != site or (write.scope.sites > 1 and write.status == OK):
+            if write.scope.site not in lost or (
+                write.scope.sites > len(lost) and write.status == OK
+            ):
                 continue
             owners = world.table.owners(partition_of(write.key, world.config.partitions))
             lists = [network.in_site(other, owners) for other in others]

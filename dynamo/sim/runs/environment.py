@@ -98,14 +98,20 @@ def extreme_settings(scenario: Draw, rng: random.Random) -> Draw:
 
 
 def slow_links(scenario: Draw, rng: random.Random) -> Draw:
-    """Use a round trip that often exceeds the replica timeout, with deadlines that allow for it."""
+    """Use a round trip that often exceeds the replica timeout."""
+    return replace(scenario, weather=replace(scenario.weather, delay_ms=rng.randrange(10, 31)))
+
+
+def with_feasible_deadlines(scenario: Draw) -> Draw:
+    """Raise deadlines that are too short for the slowest link, where no request could finish."""
     config = scenario.config
-    patient = configured(
+    trip_ms = 2 * (scenario.weather.delay_ms + scenario.site_delay_ms + scenario.work_ms)
+    return configured(
         scenario,
-        timeout_ms_max=max(config.timeout_ms_max, 600),
-        background_timeout_ms=max(config.background_timeout_ms, 400),
+        timeout_ms_max=max(config.timeout_ms_max, 5 * trip_ms),
+        background_timeout_ms=max(config.background_timeout_ms, 2 * trip_ms),
+        probe_timeout_ms=max(config.probe_timeout_ms, trip_ms + 20),
     )
-    return replace(patient, weather=replace(scenario.weather, delay_ms=rng.randrange(10, 31)))
 
 
 # --- faults ---------------------------------------------------------------------------------------

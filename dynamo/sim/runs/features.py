@@ -17,7 +17,7 @@ from dynamo.sim.runs import operator_steps as steps
 from dynamo.sim.runs import workloads
 from dynamo.sim.runs.environment import option
 from dynamo.sim.runs.scenario import Change
-from dynamo.sim.runs.workloads import actions, call_option
+from dynamo.sim.runs.workloads import actions, call_option, idle_client
 
 Pair = tuple[str, str]
 
@@ -46,6 +46,10 @@ def _faults(*kinds: str, chance: float = 0.35, needs: str = "") -> Feature:
     return Feature((env.faults(*kinds),), evidence, chance, needs)
 
 
+def _site_departure(*verbs: str, seen: str) -> Feature:
+    return _feature(steps.site_departure(*verbs), seen=seen, chance=0.35, needs="sites")
+
+
 def _committed(*verbs: str) -> tuple[str, ...]:
     return tuple(f"committed: {verb}" for verb in verbs)
 
@@ -61,9 +65,13 @@ RING = {
 ACTIONS = {
     "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),
     "plain puts": _feature(actions(auto=15, save=4, repeat=4), seen="op auto"),
-    "deletes": _feature(actions(remove=10, churn=8), seen="deleted", chance=0.4),
+    "deletes": _feature(actions(remove=5, churn=5, invalidate=20), seen="deleted", chance=0.5),
     "purges": _feature(
-        env.short_deadlines, actions(exhume=8, churn=8), seen="rows collected", chance=0.4
+        env.short_deadlines,
+        actions(churn=8),
+        idle_client(exhume=1),
+        seen="rows collected",
+        chance=0.4,
     ),
     "default ttl": _feature(actions(rewrite=8), seen="op rewrite"),
     "groups": _feature(actions(row=15, range=8), seen="range completed"),
@@ -73,16 +81,19 @@ ACTIONS = {
     "conditions": _feature(actions(race=4, guard=8, change=5), seen=("op race", "op guard")),
     "delete_all": _feature(actions(clear=3), seen="delete_all completed"),
     "scans": _feature(actions(scan=3, inspect=1), seen="scan completed"),
-    "modify": _feature(actions(extend=10, amend=8), seen="set modified"),
+    "modify": _feature(actions(extend=8, amend=6, revise=10), seen="set modified", chance=0.4),
     "edits": _feature(actions(increment=10, session=10), seen=("op increment", "op session")),
     "old contexts": _feature(
         actions(borrow=8),
         call_option(stale=(0.1, 0.3)),
         seen=("stale context used", "context of another client used"),
     ),
-    "ttl": _feature(actions(cycle=2), seen="op cycle"),
+    "ttl": _feature(idle_client(cycle=1), seen="op cycle"),
     "hot keys": _feature(
-        workloads.hot_keys, seen=("put overwritten", "put overwritten in its client"), chance=0.35
+        workloads.hot_keys,
+        actions(crowd=5),
+        seen=("put overwritten", "put overwritten in its client"),
+        chance=0.35,
     ),
 }
 CALL_OPTIONS = {
@@ -91,6 +102,7 @@ CALL_OPTIONS = {
     ),
     "strict quorums": _feature(workloads.strict_quorums, actions(chain=4), seen="put with pw"),
     "per-call levels": _feature(call_option(mixed=(True,)), seen="put with w"),
+    "per-call options": _feature(call_option(varied=(0.3,)), seen="call with its own options"),
     "sloppy off": _feature(call_option(sloppy=(False,)), seen="put with sloppy off"),
     "durable": _feature(call_option(durable=(0.3, 1.0)), seen="put with durable"),
     "per-call ttl": _feature(call_option(mortal=(0.1, 0.3)), seen="put with ttl"),
@@ -119,11 +131,10 @@ OPERATIONS = {
         steps.setting("scatter-width", 0, 2, 3, 4, 4), seen=_committed("scatter-width")
     ),
     "site added": _feature(steps.add_site, seen="site added", chance=0.4, needs="sites"),
-    "site retired": _feature(steps.retire_site, seen="site retired", chance=0.4, needs="sites"),
-    "site destroyed": _feature(
-        steps.on_site("destroy"), seen=_committed("destroy"), chance=0.4, needs="sites"
-    ),
-    "site wiped": _feature(steps.on_site("wipe"), seen="site wiped", chance=0.4, needs="sites"),
+    "returning site": _site_departure("expel-site", seen="committed: expel-site"),
+    "site wiped": _site_departure("wipe", "rebuild", "rebuild", seen="site wiped"),
+    "site destroyed": _site_departure("destroy", seen="committed: destroy"),
+    "site retired": _site_departure("replicas", seen="site retired"),
     "abort": _feature(steps.abort, seen=_committed("abort")),
 }
 FAULTS = {

@@ -11,6 +11,9 @@ appears alive because it can send but not receive. After the fault phase:
    for a whole ring (I5, I9).
 4. Every core node must serve requests at the ring's default consistency levels (I13).
 
+Quorums are counted in each site. A ring change needs more than a quorum, so in a scenario with
+operator steps the phase begins once they have finished and the ring has converged.
+
 All faults are then healed and the whole ring is checked. If no host can be spared, the core is the
 whole ring.
 
@@ -48,7 +51,11 @@ class LivenessPhase:
 
     @property
     def core(self) -> list[str]:
-        return [name for name in self._world.hosts if name not in self.broken]
+        """The members that are not broken, except those of retired sites."""
+        world = self._world
+        sites = [world.network.site_of(name) for name in world.census.owners]
+        members = [x for x in world.running if world.census.inside(x) and x not in self.broken]
+        return [name for name in members if world.network.site_of(name) in sites]
 
     # --- choosing -----------------------------------------------------------------------------
 
@@ -60,7 +67,7 @@ class LivenessPhase:
                 host.node.scrub.read_all()  # which hosts can be spared depends on known corruption
                 host.disk.stepping = False
         for name, how in self._scenario.broken:
-            if name in self._world.hosts and self._can_spare(name):
+            if name in self.core and self._can_spare(name):
                 self.broken[name] = how
         for name, how in self.broken.items():
             self._break(name, how)
@@ -71,13 +78,14 @@ class LivenessPhase:
     def _can_spare(self, name: str) -> bool:
         world = self._world
         core = [other for other in self.core if other != name]
-        owners_of = world.table.owners
+        owners_of, network = world.table.owners, world.network
         return bool(core) and all(
-            self._is_served(partition, owners_of(partition), core)
+            self._is_served(partition, network.in_site(site, owners_of(partition)), core)
+            for site in dict.fromkeys(map(network.site_of, world.census.owners))
             for partition in range(world.config.partitions)
         )
 
-    def _is_served(self, partition: int, owners: tuple[str, ...], core: list[str]) -> bool:
+    def _is_served(self, partition: int, owners: list[str], core: list[str]) -> bool:
         # An unsynced replica counts in no read, and needs enough synced replicas to become synced
         # (X1). The core must include those too.
         config = self._world.config
@@ -158,12 +166,13 @@ class LivenessPhase:
                 tries=12,
                 pinned=name,
                 acts=ACTIONS,
+                site=world.network.site_of(name),
             )
             rng = random.Random(f"{world.seed}/core/{name}")
             client = SimClient(f"core-{name}", profile, world, rng, until_ms)
             # Its only seed is the node under test. Each dead seed would cost 100 ms, and a request
             # may have only 300.
-            client.engine = Engine([world.address_of[name]], rng)
+            client.engine = Engine([world.address_of[name]], rng, site=profile.site)
             clients.append(client)
             client.begin(world.now_ms + 1, choose)
         world.run_until(until_ms + SERVE_MS // 2)

@@ -16,8 +16,9 @@ from dynamo.sim.runs.scenario import Change, Draw
 
 COUNTS = (1, 2, 2, 3, 3, 4, 4, 5)  # replication factors
 DEPARTURES = ("leave", "remove", "expel", "replace", "relieve")
-FIRST_JOINER = 21  # above the number of any initial node
-RETURN_LOAD_MS = 8_000  # enough to remove a node, and to delete and purge keys without it
+SITE_LOSSES = ("destroy", "wipe", "rebuild", "expel-site")
+FIRST_JOINER = 31  # above the number of any initial node
+RETURN_LOAD_MS = 6_000  # enough to remove a node, and to delete and purge keys without it
 
 
 def _with(scenario: Draw, *steps: Step) -> Draw:
@@ -111,7 +112,7 @@ def abort(scenario: Draw, rng: random.Random) -> Draw:
 
 def add_site(scenario: Draw, rng: random.Random) -> Draw:
     """Add a site early, because filling takes two seconds: new stores abstain from votes (V7)."""
-    site = next((name for name in SITES if name not in scenario.sites), "sa")
+    site = _new_site(scenario)
     n = rng.choice((1, 2, 2, 3))
     step = _step(scenario, rng, "replicas", 0.25)
     return _with(
@@ -119,16 +120,31 @@ def add_site(scenario: Draw, rng: random.Random) -> Draw:
     )
 
 
-def retire_site(scenario: Draw, rng: random.Random) -> Draw:
-    return _with(scenario, _step(scenario, rng, "replicas")._replace(weight=0))
-
-
-def on_site(verb: str) -> Change:
-    """Apply a verb to a whole site."""
+def site_departure(*verbs: str) -> Change:
+    """Retire ("replicas") or lose a site with one of these verbs. Another site always remains."""
 
     def change(scenario: Draw, rng: random.Random) -> Draw:
-        step = _step(scenario, rng, verb, 0.5)
-        # The founders would create a second ring if all of them lost their disks (G8).
-        return _with(scenario, step._replace(site=scenario.sites[-1]) if verb == "wipe" else step)
+        verb = rng.choice(verbs)
+        gone = [x.site for x in scenario.steps if x.verb in SITE_LOSSES or _is_retirement(x)]
+        kept = [site for site in dict.fromkeys(scenario.sites) if site not in gone]
+        if len(kept) < 2:
+            more = (_new_site(scenario),) * max(scenario.config.n, 2)
+            scenario = replace(scenario, nodes=scenario.nodes + len(more))
+            scenario = replace(scenario, sites=scenario.sites + more)
+        # The first site founded the ring and leads the sweeps, so its loss is the hardest case.
+        step = _step(scenario, rng, verb, 0.4)._replace(site=rng.choice((kept[0], *kept)), weight=0)
+        if verb == "expel-site":
+            step = step._replace(at_ms=rng.randrange(800, 1_500), weight=rng.choice((1, 20, 20)))
+            scenario = replace(scenario, load_ms=max(scenario.load_ms, RETURN_LOAD_MS))
+        return _with(scenario, step)
 
     return change
+
+
+def _is_retirement(step: Step) -> bool:
+    return step.verb == "replicas" and not step.weight
+
+
+def _new_site(scenario: Draw) -> str:
+    used = (*scenario.sites, *(step.site for step in scenario.steps))
+    return next(name for name in (*SITES, "sa", "af", "au") if name not in used)

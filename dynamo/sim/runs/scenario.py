@@ -158,7 +158,7 @@ def _describe_fault(fault: Fault) -> str:
 
 def _describe_step(step: Step) -> str:
     """Describe an operator step: "after 812 ms join n6 n7"."""
-    has_value = step.verb in ("reweight", "replicas", "scatter-width")
+    has_value = step.verb in ("reweight", "replicas", "scatter-width", "expel-site")
     weight = f" to {step.weight}" if has_value else ""
     site = f" in {step.site}" if step.site else ""
     return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}{site}"

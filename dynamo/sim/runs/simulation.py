@@ -209,7 +209,7 @@ def _load(
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
     nemesis = Nemesis(world, scenario.singly, faults, w=0)
     changes = StepRunner(world, nemesis.limits, scenario.steps)
-    if scenario.broken:
+    if scenario.broken and not scenario.steps:
         world.run_until(until_ms - scenario.core_ms)
         forced.stop()
         changes.stop()
@@ -221,6 +221,8 @@ def _load(
         changes.stop()
         nemesis.stop()
     changes.remove_lost_nodes()
+    if scenario.broken and scenario.steps and _await_convergence(scenario, world) >= 0:
+        _liveness_phase(scenario, world, until_ms)
     world.oracle.nothing_open(world.now_ms)
     return watches
 

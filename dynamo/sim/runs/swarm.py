@@ -15,6 +15,7 @@ from dataclasses import replace
 from dynamo.core.base.config import Config
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import workloads
+from dynamo.sim.runs.environment import with_feasible_deadlines
 from dynamo.sim.runs.features import FAULTS, FEATURES, ILLEGAL, OPERATIONS, RING
 from dynamo.sim.runs.scenario import Draw
 
@@ -49,6 +50,7 @@ def generate(seed: int, features: tuple[str, ...], profile: str) -> Draw:
     scenario = _apply(scenario, [name for name in features if name in RING])
     scenario = workloads.clients(scenario, random.Random(f"{seed}/clients"))
     scenario = _apply(scenario, [name for name in features if name not in RING])
+    scenario = with_feasible_deadlines(scenario)
     # Each class of fault keeps its own rate, up to a limit.
     every_ms = max(200, 2 * scenario.every_ms // max(2, len(scenario.kinds)))
     return replace(scenario, every_ms=every_ms, features=features, profile=profile)

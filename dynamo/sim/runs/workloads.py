@@ -94,12 +94,23 @@ def chosen_nodes(scenario: Draw, rng: random.Random) -> Draw:
 
 def hot_keys(scenario: Draw, rng: random.Random) -> Draw:
     """Add clients that overwrite one key concurrently."""
-    client = ClientProfile({"storm": 1}, keys=1, think_ms=250, timeout_ms=1_000, lanes=8)
+    client = ClientProfile({"storm": 1}, keys=1, think_ms=300, timeout_ms=1_000, lanes=4)
     more = [
-        replace(client, forgetful=rng.random() < 0.5, site=_site(scenario, number // 2))
-        for number in range(3)
+        replace(client, forgetful=rng.random() < 0.5, site=_site(scenario, number))
+        for number in range(2)
     ]
     return replace(scenario, habits=(*scenario.habits, *more))
+
+
+def idle_client(**weights: int) -> Change:
+    """Add a client for actions that wait for seconds, and would leave the others idle."""
+
+    def change(scenario: Draw, rng: random.Random) -> Draw:
+        site = _site(scenario, rng.randrange(CLIENTS))
+        client = ClientProfile(weights, think_ms=60, lanes=12, site=site)
+        return replace(scenario, habits=(*scenario.habits, client))
+
+    return change
 
 
 def only_writer(scenario: Draw, rng: random.Random) -> Draw:
