@@ -66,11 +66,10 @@ JOBS = click.option(
 PROFILE = click.option(
     "--profile",
     type=ProfileName(),
-    default="default",
     metavar="NAME",
-    show_default=True,
-    help="Scenario profile: swarm, default, short, calm, membership, deletes, turnover, clones, "
-    "returns, conditions, groups, expiry, wan, available, hot, replicas, scatter or sites.",
+    help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
+    "conditions, groups, expiry, wan, available, hot, replicas, scatter, sites or swarm. "
+    "Without this option, the profile is default, or the one that finds an injected bug.",
 )
 PLANT = click.option(
     "--bug",
@@ -89,6 +88,13 @@ LIMIT = click.option(
     show_default=True,
     help="Fail a seed that runs for longer than this.",
 )
+
+
+def profile_for(profile: str | None, bug: str) -> str:
+    """Return the profile to run, given the --profile and --bug options."""
+    from dynamo.sim.bugs import BUGS
+
+    return BUGS[bug].profile_for(profile or "default") if bug else profile or "default"
 
 
 def cores() -> int:

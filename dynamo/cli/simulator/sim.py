@@ -21,6 +21,7 @@ from dynamo.cli.simulator.shared import (
     BugName,
     ProgressLine,
     cores,
+    profile_for,
     revision,
 )
 from dynamo.cli.simulator.single_seed import coverage, replay, shrink
@@ -120,27 +121,33 @@ def run(
     count: int | None,
     minutes: float | None,
     jobs: int | None,
-    profile: str,
+    profile: str | None,
     plant: str,
     limit: float,
     failures: int,
 ) -> int:
     """Run seeds until one violates an invariant.
 
+    With --profile swarm, each seed turns features, call options, operator actions and faults on or
+    off at random, and the summary counts the pairs of features that were exercised.
+
     The exit code is 0 on success. It is 1 if a seed violates an invariant, does not finish, or
     behaves differently in another process (every twentieth seed runs twice). It is also 1 if a run
-    of 500 seeds or more reaches less than 95 % of the expected rare states.
+    of 500 seeds or more misses a legal pair of features (swarm), or reaches less than 95 % of the
+    expected rare states (default).
     """
-    from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.rare_states import RARE_STATES
     from dynamo.sim.campaigns.totals import CampaignTotals
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
-    profile = BUGS[plant].profile_for(profile) if plant else profile
-    # Only the default profile, with no injected bug, is expected to reach the rare states.
-    totals = CampaignTotals(RARE_STATES, require_states=profile == "default" and not plant)
+    profile = profile_for(profile, plant)
+    totals = CampaignTotals(
+        RARE_STATES,
+        require_states=profile == "default" and not plant,
+        require_pairs=profile == "swarm" and not plant,
+    )
     shell.notify(f"seeds from {chosen.start}, profile {profile}, {revision()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
@@ -241,7 +248,7 @@ def _progress_text(totals: CampaignTotals, total: int | None, elapsed_s: float) 
 
 
 def _failure(outcome: Outcome) -> str:
-    flags = f" --profile {outcome.profile}" if outcome.profile != "default" else ""
+    flags = f" --profile {outcome.profile}"
     flags += f" --bug {outcome.bug}" if outcome.bug else ""
     return (
         f"FAILED seed {outcome.seed} at {revision()}: {outcome.reason}\n{outcome.story}\n"
@@ -265,6 +272,9 @@ def _table(shell: Shell, totals: CampaignTotals, about: dict[str, Any]) -> None:
             f"\nFAILED: no invariant was violated, but only {totals.hit} of "
             f"{len(totals.rare_states)} rare states were reached. At least 95 % are required."
         )
+    elif totals.too_few_pairs:
+        missed = plural(len(totals.missed_pairs), "legal pair")
+        shell.print(f"\nFAILED: no invariant was violated, but no seed exercised {missed}.")
     else:
         shell.print("\nClean: no invariant was violated.")
 
@@ -297,7 +307,7 @@ def zoo(
     names: tuple[str, ...],
     seeds_max: int,
     jobs: int | None,
-    profile: str,
+    profile: str | None,
     limit: float,
 ) -> int:
     """Check that the simulator detects known bugs.
@@ -310,6 +320,7 @@ def zoo(
     from dynamo.sim.campaigns.bug_search import BugSearch
     from dynamo.sim.campaigns.worker_pool import SeedPool
 
+    profile = profile or "default"
     search = BugSearch(names, seeds_max, profile)
     try:
         with (

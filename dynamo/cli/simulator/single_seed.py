@@ -18,6 +18,7 @@ from dynamo.cli.simulator.shared import (
     PROFILE,
     ProfileName,
     ProgressLine,
+    profile_for,
     revision,
 )
 from dynamo.client.formatting import duration_text, join_words
@@ -53,7 +54,7 @@ class SeedOrFile(show.ParamType):
 SEED_OR_FILE = click.argument("what", type=SeedOrFile(), metavar="SEED|FILE")
 
 
-def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
+def job_for(what: int | Path, profile: str | None, bug_name: str) -> Job:
     """Return the job for a seed or a regression file."""
     from dynamo.sim.bugs import BUGS
     from dynamo.sim.campaigns.jobs import Job
@@ -61,10 +62,9 @@ def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
     from dynamo.sim.runs.profiles import PROFILES
 
     if isinstance(what, int):
-        if not bug_name:
-            return Job(what, profile, "", PROFILES[profile](what))
-        bug = BUGS[bug_name]
-        return Job(what, bug.profile_for(profile), bug_name, bug.draw(what, profile))
+        profile = profile_for(profile, bug_name)
+        scenario = BUGS[bug_name].draw(what, profile) if bug_name else PROFILES[profile](what)
+        return Job(what, profile, bug_name, scenario)
     try:
         regression = regressions.read(read_text(what), str(what))
     except (regressions.RegressionFileError, EncodingError) as error:
@@ -101,7 +101,7 @@ def job_for(what: int | Path, profile: str, bug_name: str) -> Job:
 @PROFILE
 @PLANT
 def replay(
-    shell: Shell, what: int | Path, key: str | None, last: int, profile: str, plant: str
+    shell: Shell, what: int | Path, key: str | None, last: int, profile: str | None, plant: str
 ) -> int:
     """Run one seed or regression file and show its timeline.
 
@@ -237,7 +237,7 @@ def shrink(
     out: Path | None,
     sentence: str | None,
     within: float,
-    profile: str,
+    profile: str | None,
     plant: str,
     limit: float,
 ) -> int:

@@ -1,11 +1,15 @@
-"""Injected bugs that lose data only where two features meet. Plain swarm seeds find them."""
+"""Injected bugs that lose data only where two features meet. They are sought in swarm seeds."""
 
 from __future__ import annotations
 
 from dynamo.client import merge
+from dynamo.client.calls import deleting
 from dynamo.client.merge import newest
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.sites import CROWDED_SITES
 
 bug = BugRegistry("swarm")
 
@@ -14,3 +18,25 @@ bug = BugRegistry("swarm")
 def modify_degrades_with_a_discarding_merge(patcher: Patcher) -> None:
     """`modify` with `merge.greatest` starts from its default if no replica is reachable."""
     patcher.set(merge, "discards_siblings", lambda merge: merge is newest)
+
+
+@bug("C6: a put is acknowledged only when its own options are met", "I12", trigger=CROWDED_SITES)
+def overwritten_put_ignores_its_options(patcher: Patcher) -> None:
+    """A put with `sites=2` shares the outcome of the local put that overwrites it."""
+
+    def is_satisfied_by(self: PutOptions, other: PutOptions) -> bool:
+        same = (self.mode, self.flags, self.w, self.pw) == (
+            other.mode,
+            other.flags,
+            other.w,
+            other.pw,
+        )
+        return same and m.is_plain_overwrite(self.flags)
+
+    patcher.set(PutOptions, "is_satisfied_by", is_satisfied_by)
+
+
+@bug("I3: a delete takes effect or raises", "I3", trigger=isolated(2_000, invalidate=1))
+def delete_without_a_replica_returns(patcher: Patcher) -> None:
+    """A delete that reaches only fallback nodes returns normally, and the key survives."""
+    patcher.set(deleting, "was_stored_without_replica", lambda response: False)

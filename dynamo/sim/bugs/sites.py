@@ -113,6 +113,7 @@ SITE_RETURNS = _with_sites(
 FIRST_SITE_REBUILT = _with_sites(
     (3, 3), load_ms=2_500, steps=(Step(900, "rebuild", (), site="eu"),)
 )
+CROWDED_SITES = _with_sites((3, 3), load_ms=500, spanning=0.5, weights={"crowd": 1})
 SPANNING = _with_sites((3, 3), load_ms=500, spanning=0.5)
 
 

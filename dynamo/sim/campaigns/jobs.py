@@ -58,6 +58,7 @@ class Outcome:
     twice: bool = False  # it ran in two processes
     profile: str = "default"
     bug: str = ""
+    features: list[str] = field(default_factory=list)  # those that took effect, in table order
 
     @property
     def numbers(self) -> list[str]:

@@ -2,27 +2,40 @@
 
 A campaign passes if every seed finishes without a violation and repeated seeds give the same
 digest. With `RARE_STATES_FROM` seeds or more, it must also reach `RARE_STATES_SHARE` of the states
-in `rare_states.RARE_STATES`, so that it cannot pass by exercising nothing.
+in `rare_states.RARE_STATES`, so that it cannot pass by exercising nothing. A swarm campaign of that
+size must instead exercise every legal pair of features, both in the same seed.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from itertools import combinations
 from typing import Any
 
 from dynamo.sim.campaigns.jobs import Outcome
+from dynamo.sim.runs.features import ILLEGAL, Pair, legal_pairs
 
 RARE_STATES_FROM = 500
 RARE_STATES_SHARE = 0.95
+PAIRS_LISTED = 20  # missed pairs in the summary table
 FAULT = "fault "
 
 
 class CampaignTotals:
     """Running totals over outcomes, which may arrive in any order."""
 
-    def __init__(self, rare_states: Sequence[str] = (), require_states: bool = True) -> None:
+    def __init__(
+        self,
+        rare_states: Sequence[str] = (),
+        require_states: bool = True,
+        require_pairs: bool = False,
+    ) -> None:
         self.rare_states = tuple(rare_states)
         self._require_states = require_states  # whether too few rare states fail the campaign
+        self._require_pairs = require_pairs  # whether a missed pair of features does
+        self.features: Counter[str] = Counter()  # the seeds that exercised each
+        self.pairs: dict[Pair, int] = dict.fromkeys(legal_pairs(), 0)  # likewise
         self.seeds = 0
         self.twice = 0
         self.failed: list[Outcome] = []
@@ -39,6 +52,9 @@ class CampaignTotals:
         if outcome.failure:
             self.failed.append(outcome)
         self.violations += len(outcome.violations)
+        self.features.update(outcome.features)
+        for pair in combinations(outcome.features, 2):
+            self.pairs[pair] += 1
         self.steps += outcome.steps
         self.events += outcome.events
         self.simulated_ms += outcome.simulated_ms
@@ -94,8 +110,18 @@ class CampaignTotals:
         return self._require_states and self.seeds >= RARE_STATES_FROM and self.hit < wanted
 
     @property
+    def missed_pairs(self) -> list[Pair]:
+        """The legal pairs of features that no seed exercised."""
+        return [pair for pair, seeds in self.pairs.items() if not seeds]
+
+    @property
+    def too_few_pairs(self) -> bool:
+        """Whether the campaign missed a pair of features despite its number of seeds."""
+        return self._require_pairs and self.seeds >= RARE_STATES_FROM and bool(self.missed_pairs)
+
+    @property
     def clean(self) -> bool:
-        return not self.failed and not self.too_few_rare_states
+        return not (self.failed or self.too_few_rare_states or self.too_few_pairs)
 
     def plain(self) -> dict[str, Any]:
         """Return all results as JSON-serializable values."""
@@ -116,6 +142,12 @@ class CampaignTotals:
             "cpu_s": round(self.cpu_s, 1),
             "faults": self.faults,
             "missed": self.missed,
+            "features": {name: self.features[name] for name in sorted(self.features)},
+            "pairs_legal": len(self.pairs),
+            "pairs_covered": len(self.pairs) - len(self.missed_pairs),
+            "pairs": {_label(pair): seeds for pair, seeds in self.pairs.items() if seeds},
+            "pairs_missed": [_label(pair) for pair in self.missed_pairs],
+            "pairs_illegal": {_label(pair): reason for pair, reason in ILLEGAL.items()},
             "ran_twice": self.twice,
             "retry_siblings": self.retry_siblings,
             "failed": [
@@ -148,7 +180,15 @@ class CampaignTotals:
         ]
         if self.rare_states:
             rows.append(("rare states", self._reached()))
+        if self.features:
+            rows.append(("feature pairs", self._covered()))
         return rows
+
+    def _covered(self) -> str:
+        missed = self.missed_pairs
+        text = f"{len(self.pairs) - len(missed):,} of {len(self.pairs):,} exercised"
+        is_short = 0 < len(missed) <= PAIRS_LISTED
+        return f"{text}; missed: {', '.join(map(_label, missed))}" if is_short else text
 
     def _failed(self) -> str:
         if not self.failed:
@@ -163,3 +203,7 @@ class CampaignTotals:
     def _reached(self) -> str:
         missed = f"; missed: {', '.join(self.missed)}" if self.missed else ""
         return f"{self.hit} of {len(self.rare_states)} reached{missed}"
+
+
+def _label(pair: Pair) -> str:
+    return " + ".join(pair)

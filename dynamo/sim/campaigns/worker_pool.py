@@ -37,6 +37,7 @@ import msgspec
 from dynamo.core.base import groups
 from dynamo.sim.bugs import BUGS
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
+from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.simulation import run
 
 LIMIT_S = 60.0
@@ -76,6 +77,7 @@ def perform(job: Job) -> Outcome:
             story=report.story() if failed and job.story else "",
             profile=job.profile,
             bug=job.bug,
+            features=exercised(report.draw.features, report.marks),
         )
 
 

@@ -17,6 +17,7 @@
     replicas    `membership`, in which operators also change the replication factor
     scatter     `membership` in a larger ring, in which operators also limit the scatter width
     sites       two or three sites that are cut off, added, resized, retired, wiped and destroyed
+    swarm       any combination of features; see `swarm`
 
 A profile is a function from a seed to a `Draw`.
 """
@@ -556,7 +557,6 @@ def swarm(seed: int) -> Draw:
 
 
 PROFILES: dict[str, Callable[[int], Draw]] = {
-    "swarm": swarm,
     "default": default,
     "short": short,
     "calm": calm,
@@ -574,6 +574,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "replicas": replicas,
     "scatter": scatter,
     "sites": sites,
+    "swarm": swarm,
 }
 
 

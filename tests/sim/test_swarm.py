@@ -1,0 +1,44 @@
+"""The swarm generator, and the pairs of features that a campaign reports."""
+
+from dataclasses import replace
+from itertools import combinations
+
+from dynamo.sim import draw
+from dynamo.sim.campaigns.jobs import Outcome
+from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
+from dynamo.sim.runs import regressions
+from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
+from dynamo.sim.runs.swarm import choose
+
+
+def test_five_hundred_seeds_draw_every_legal_pair() -> None:
+    drawn = {pair for seed in range(500) for pair in combinations(choose(seed), 2)}
+    assert drawn == set(legal_pairs())
+
+
+def test_feature_counts_only_if_it_took_effect() -> None:
+    assert exercised(["zones", "join", "clones"], {"fault clone": 1}) == ["zones", "clones"]
+
+
+def test_large_campaign_fails_if_no_single_seed_exercises_a_pair() -> None:
+    totals = CampaignTotals(require_pairs=True)
+    for seed in range(RARE_STATES_FROM):
+        assert totals.clean
+        without = ("sites", "hot keys")[seed % 2]
+        totals.add(Outcome(seed, features=[name for name in FEATURES if name != without]))
+    assert totals.plain()["pairs_missed"] == ["sites + hot keys"]
+    assert not totals.clean
+    totals.add(Outcome(0, features=["sites", "hot keys"]))
+    assert totals.clean
+
+
+def test_swarm_scenario_can_be_saved_and_read() -> None:
+    for seed in range(20):
+        scenario = draw(seed, "swarm")
+        assert regressions.from_plain(regressions.plain(scenario)) == scenario
+
+
+def test_file_of_an_earlier_release_keeps_the_checks_of_its_profile() -> None:
+    saved = regressions.plain(replace(draw(1, "short"), profile="deletes"))
+    del saved["buries"]
+    assert regressions.from_plain(saved).buries
