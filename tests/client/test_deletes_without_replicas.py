@@ -6,9 +6,10 @@ import pytest
 
 import dynamo
 import dynamo.sim
+from dynamo.core.coordinator.writes import Writes
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.cache_errors import IgnoredErrors
-from tests.client.test_always_available import KEYS, Partitioned, append
+from tests.client.test_always_available import DETECTED_S, KEYS, Partitioned, append
 
 UNAVAILABLE = dynamo.QuorumUnavailable, dynamo.QuorumTimeout
 
@@ -26,8 +27,10 @@ def small(request, five):
 
 def test_a_delete_without_a_read_raises_exactly_if_it_has_no_replica(five, small):
     five.cut()
-    with pytest.raises(UNAVAILABLE):
+    with pytest.raises(dynamo.QuorumUnavailable) as caught:
         del small[five.none]
+    assert not caught.value.maybe_applied
+    assert "w=1" not in str(caught.value)
     assert set(small.delete_many(KEYS).failed) == set(five.by_count[0])
     five.heal()
     assert set(five.strict.get_many(KEYS).found) == set(five.by_count[0])
@@ -88,6 +91,33 @@ def test_last_write_wins_orders_a_delete_by_its_timestamp(five, small):
     five.large[rewritten] = ["milk"]
     five.heal()
     assert five.strict.get_many([deleted, rewritten]).found == {rewritten: ["milk"]}
+
+
+def test_the_client_raises_if_a_node_acknowledges_such_a_delete(five, small, monkeypatch):
+    monkeypatch.setattr(Writes, "_check_delete", lambda *_: None)  # as before 0.6.0
+    five.cut()
+    with pytest.raises(dynamo.QuorumTimeout) as caught:
+        small.delete(five.none)
+    assert caught.value.maybe_applied
+
+
+@pytest.mark.parametrize("wiped", [["n1"], ["n1", "n2"]])
+def test_refilling_replicas_reject_a_delete_until_they_reach_a_synced_one(wiped):
+    with dynamo.sim.Ring(nodes=3, partitions=4, seed=1) as ring:
+        ring.client().put("token", "valid", w="all")
+        kv = ring.client(via="n1", always_available=True)
+        for name in wiped:
+            ring.wipe(name)
+        ring.partition(set(wiped), set(ring.nodes) - set(wiped))
+        for name in wiped:
+            ring.start(name)
+        ring.advance(DETECTED_S)
+        with pytest.raises(UNAVAILABLE):
+            kv.delete("token")
+        ring.heal()
+        ring.wait_converged()
+        kv.delete("token")
+        assert "token" not in ring.client()
 
 
 def test_a_delete_removes_a_value_that_only_other_replicas_have():

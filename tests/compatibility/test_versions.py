@@ -52,6 +52,7 @@ MESSAGES = {
 ADDED = {
     "PUT": [0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
     "PUT_OK": [b"", 0, 0, 0], "GET_OK": [0, b"", 0, 0, 0], "CONFLICT": [0, 0],
+    "ASK_ID": [0], "ID_IS": [0, 1],
     "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.

@@ -356,5 +356,5 @@ def test_a_cache_without_any_replica_accepts_writes_but_reports_no_miss(five):
     cache.set(key, 1)
     assert (cache.incr(key), cache.get(key)) == (2, 2)
     for call in cache.delete, cache.get:  # the delete removes this side's value, and still raises
-        with pytest.raises((dynamo.QuorumUnavailable, dynamo.QuorumTimeout)):
+        with pytest.raises(dynamo.QuorumUnavailable):
             call(key)

@@ -2,8 +2,8 @@
 
 A tombstone removes only the versions that its context covers. That falls short in two cases:
 
-  * The delete is meant for the current value, but no replica has said what that is. A fallback
-    node's acknowledgement of such a delete is turned into an error.
+  * The delete is meant for the current value, but no replica has said what that is. Nodes reject
+    such a delete, except those before 0.6.0, whose acknowledgement is turned into an error here.
   * A CRDT has changed since the caller read it. The new state is not covered, and contains what was
     read. The client therefore adds an empty state whose version vector is the delete's context.
     Merging it removes exactly the changes that were read (T2). That is impossible for a counter,

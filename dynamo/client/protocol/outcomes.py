@@ -183,7 +183,8 @@ def refused(op: Op, node: NodeState, failed: m.Failed, now_ms: int) -> errors.Dy
         facts["retry_after"] = failed.retry_after_ms / 1000
     if code == m.UNAVAILABLE:
         facts["alive"] = failed.received
-        facts["hint"] = _elsewhere(op)
+        needs_replica = op.kind is m.Put and op.flags & m.DELETE and not failed.received
+        facts["hint"] = "Try again when a replica is reachable" if needs_replica else _elsewhere(op)
     if code == m.NO_REPLICA:
         facts["alive"] = failed.received
         facts["hint"] = "The key may exist on its replicas: try again later"

@@ -66,6 +66,7 @@ class IdIs(Message, tag=37):
     known: int
     obj: bytes
     status: int = 0  # 0 before 0.6.0
+    counts: int = 1  # 1: the sender is a synced replica (R4); assumed before 0.6.0
 
 
 class WithRegister(Message):

@@ -84,6 +84,8 @@ class IdLookup:
             return
         del op.waiting[sender]
         self._failback.on_id_is(op, sender, message)
+        if message.counts and sender in op.local.readers:
+            op.has_synced_row = True
         if message.obj:
             self._copy.merge_remote(op, message.obj)
         if message.known and not self._copy.has_put(op):

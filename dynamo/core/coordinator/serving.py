@@ -136,7 +136,8 @@ class Serving:
             dvv.decode(obj)
         )
         status = self._failback.on_ask_id(sender, message)
-        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj, status)))
+        counts = int(self._replica.counts_toward_r(partition, storage_key, obj))
+        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj, status, counts)))
 
     def direct_read(self, request: m.Get) -> m.GetOk | None:
         """Return the local replica's response to a direct read, or None if it cannot count.

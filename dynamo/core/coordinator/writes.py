@@ -420,6 +420,8 @@ class Writes:
             record = b""
             obj = self._copy.obj(op.storage_key, is_owner=False)
         clock = dvv.decode(obj) if obj else []
+        if op.options.flags & DELETE:
+            self._check_delete(op, clock)
         reservations = self._reservations
         if op.may_wait and reservations.reserved and reservations.must_wait(op, clock):
             reservations.wait(op, self._store_and_replicate)
@@ -436,6 +438,13 @@ class Writes:
         if reservations.waiting and is_new:
             op.replication.overwritten = reservations.take_overwritten(op)
         return True
+
+    def _check_delete(self, op: PutOperation, clock: dvv.Clock) -> None:
+        """Reject a delete of the current value unless a synced replica has provided that value."""
+        if op.options.mode != AUTO or op.last_write_wins or op.has_synced_row:
+            return
+        if not (op.is_owner and (self.lookup.is_synced_reader(op) or self._is_applied(op, clock))):
+            raise unavailable("a delete of the current value", 1, 0, [], "is a synced replica")
 
     def _prune_context(self, op: PutOperation, clock: dvv.Clock) -> bool:
         """Remove purged actors from the context. Return False if replicas must be asked first.
@@ -553,11 +562,14 @@ class Writes:
 
     def _coordinate_as_fallback(self, op: PutOperation, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
-        op.maybe_applied = attempt > 0
+        op.maybe_applied = attempt > op.request.attempt  # the client tracks its own attempts
         op.may_wait = op.may_wait and not attempt
         self._use_last_write_wins(op, attempt)
         op.target_replicas(self._routing)
         try:
+            if op.options.flags & DELETE and not op.is_owner:
+                self._check_delete(op, [])
+            op.maybe_applied = attempt > 0
             if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)
                 self._look_up_or_store(op, attempt)
