@@ -7,6 +7,7 @@ from dynamo.client.calls import deleting
 from dynamo.client.merge import newest
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.put_options import PutOptions
+from dynamo.core.coordinator.writes import Writes
 from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.sites import CROWDED_SITES
@@ -39,4 +40,5 @@ def overwritten_put_ignores_its_options(patcher: Patcher) -> None:
 @bug("I3: a delete takes effect or raises", "I3", trigger=isolated(2_000, invalidate=1))
 def delete_without_a_replica_returns(patcher: Patcher) -> None:
     """A delete that reaches only fallback nodes returns normally, and the key survives."""
+    patcher.set(Writes, "_check_delete", lambda self, op, clock: None)
     patcher.set(deleting, "was_stored_without_replica", lambda response: False)
