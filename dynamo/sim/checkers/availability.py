@@ -157,12 +157,24 @@ class AvailabilityChecker(Checker):
         """Whether a site has enough nodes, during a move in each list that a write needs."""
         world = self.world
         partition = partition_of(op.key, world.config.partitions)
+        if self._needs_synced_replica(op, reachable) and not any(
+            name in reachable and is_synced(world.hosts[name], partition)
+            for name in world.table.owners(partition)
+        ):
+            return False
         lists = world.table.write_sets(partition) if is_write else [world.table.owners(partition)]
         return all(
             (owners := world.network.in_site(site, names))
             and self._is_met(op, is_write, owners, reachable)
             for names in lists
         )
+
+    def _needs_synced_replica(self, op: Op, reachable: list[str]) -> bool:
+        """Whether this is a delete of the current value, outside a last-write-wins bucket."""
+        if op.kind is not m.Put or not op.flags & m.DELETE or op.mode != m.AUTO:
+            return False
+        nodes = [self.world.hosts[name].node for name in reachable]
+        return not any(node and node.visibility.is_last_write_wins(op.key) for node in nodes)
 
     def _is_met(self, op: Op, is_write: bool, owners: list[str], reachable: list[str]) -> bool:
         config, world = self.world.config, self.world
