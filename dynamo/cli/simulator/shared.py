@@ -69,7 +69,7 @@ PROFILE = click.option(
     metavar="NAME",
     help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
     "conditions, groups, expiry, wan, available, hot, replicas, scatter, sites or swarm. "
-    "Without this option, the profile is default, or the one that finds an injected bug.",
+    "Without this option, the profile is swarm, or the one that finds an injected bug.",
 )
 PLANT = click.option(
     "--bug",
@@ -94,7 +94,7 @@ def profile_for(profile: str | None, bug: str) -> str:
     """Return the profile to run, given the --profile and --bug options."""
     from dynamo.sim.bugs import BUGS
 
-    return BUGS[bug].profile_for(profile or "default") if bug else profile or "default"
+    return BUGS[bug].profile_for(profile or "default") if bug else profile or "swarm"
 
 
 def cores() -> int:
