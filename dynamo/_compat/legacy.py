@@ -33,6 +33,16 @@ CONNECT_MS_MAX = 3_000
 UNREAD_BYTES_MAX = 64 << 10
 MODIFY_PUTS_MAX = 2
 TAIL_FLAGS, TAIL_TTL_MS, TAIL_PAYLOAD = 2, 3, 4
+GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
+DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))
+AVAILABLE_ACTIONS = (
+    *("read", "modify", "auto", "remove", "cold", "chain", "storm", "extend", "amend", "count"),
+    *("tag", "last", "guard", "discard", "cycle", "row", "range", "increment", "session"),
+)
+VARIED_ACTIONS = (
+    *("blind", "auto", "remove", "cold", "chain", "churn", "borrow", "change", "extend", "count"),
+    *("tag", "fill", "last", "guard", "row", "range", "session"),
+)
 T = TypeVar("T")
 Note = dict[str, Any]
 B, N, S, L = bytes, int, str, list

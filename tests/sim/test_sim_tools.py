@@ -44,7 +44,14 @@ BUG = "nothing-superseded"  # caught by the first seed that overwrites a value
 # --- Regression files -----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
+@pytest.mark.parametrize(
+    "file",
+    [
+        *sorted(SEEDS.glob("*.json")),
+        *(pytest.param(x, marks=pytest.mark.thorough) for x in sorted(SEEDS.glob("long/*.json"))),
+    ],
+    ids=lambda file: file.stem,
+)
 def test_regression_file_has_its_expected_outcome(file: Path) -> None:
     regression = regressions.read(file.read_text("utf-8"), file.name)
     outcome = performed(Job(regression.draw.seed, draw=regression.draw))

@@ -44,24 +44,6 @@ def test_seeds_are_clean_and_reach_the_states_of_their_profile(
     assert [state for state in states if not marks[state]] == []
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(10263, id="a commit is lost with its site"),
-        pytest.param(20268, id="a node has not heard that its site was removed"),
-        pytest.param(20438, id="the only live node of the site is leaving"),
-        pytest.param(30123, id="a node joins the site and blocks its removal"),
-        pytest.param(20467, id="a removal needs force only after N is lowered"),
-        pytest.param(40432, id="a client without a site cannot reach the retiring site"),
-        pytest.param(7307007, id="the lag is sampled after a read between steps"),
-    ],
-)
-def test_seed_with_a_lost_or_retiring_site_is_clean(seed: int) -> None:
-    report = run(PROFILES["sites"](seed), tracing=False)
-    assert not report.violations, report.story()
-
-
 @pytest.mark.parametrize(
     ("written", "read", "is_stale"),
     [

@@ -36,7 +36,7 @@ from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.workload import ClientProfile, Lane, SimClient
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS
 from dynamo.sim.runs import simulation
-from dynamo.sim.runs.profiles import available
+from dynamo.sim.runs.presets import available
 
 pytestmark = pytest.mark.thorough
 

@@ -21,8 +21,8 @@ from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import Trigger, scenario_with
 from dynamo.sim.clients.client_profiles import strict
 from dynamo.sim.failures.faults import Fault
+from dynamo.sim.runs.environment import SITES
 from dynamo.sim.runs.scenario import Draw
-from dynamo.sim.runs.site_changes import SITES
 
 bug = BugRegistry("sites")
 

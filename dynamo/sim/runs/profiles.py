@@ -1,25 +1,17 @@
 """Generates a scenario from a seed: the ring, settings, network conditions, faults and clients.
 
-    default     used by `run(seed)` and campaigns: at least 20 s of 100 operations per second
+    default     used by `run(seed)`: at least 20 s of 100 operations per second
     short       a few seconds with fewer operations, for quick tests
     calm        a short run without faults, in which every operation must succeed
     membership  nodes join, leave, fail and are replaced, under load and faults
     deletes     keys are deleted, purged and rewritten under all faults; no tombstone may remain
     turnover    `deletes` combined with membership changes
     returns     isolated nodes are removed and then return with writes that only they have
-    conditions  conditional writes and `delete_all`, with crashes and network faults
-    groups      range reads of ordered groups, under all faults or during membership changes
-    expiry      keys expire, are purged and are rewritten, with sessions, `via=` and `delete_all`
-    clones      copies of disks are started while the original nodes are up or down
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
-    available   clients with `always_available`, in long network partitions and during ring changes
-    hot         up to 128 concurrent writes to a few keys; odd seeds have no faults
-    replicas    `membership`, in which operators also change the replication factor
-    scatter     `membership` in a larger ring, in which operators also limit the scatter width
-    sites       two or three sites that are cut off, added, resized, retired, wiped and destroyed
-    swarm       any combination of features; see `swarm`
+    swarm       any combination of features (see `swarm`); the default for campaigns
 
-A profile is a function from a seed to a `Draw`.
+A profile is a function from a seed to a `Draw`. `presets` has more, which use the swarm generator.
+Those here have their own, because injected bugs need their exact timing (see `bugs.triggers`).
 """
 
 from __future__ import annotations
@@ -32,20 +24,19 @@ from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.checkers.oracle import NEVER_MS
-from dynamo.sim.clients.client_profiles import generate_clients, strict, with_extra_actions
-from dynamo.sim.clients.workload import OWN_LEVELS, ClientProfile
+from dynamo.sim.clients.client_profiles import generate_clients, with_extra_actions
+from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
-from dynamo.sim.failures.faults import CUTS, KINDS, LINKS, LOSSES, SPLITS
+from dynamo.sim.failures.faults import KINDS, LOSSES
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs import ring_changes, site_changes
-from dynamo.sim.runs.environment import LAGGING, broken, extreme, network
+from dynamo.sim.runs import presets, ring_changes
+from dynamo.sim.runs.environment import broken, extreme, network
 from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.swarm import choose, generate
 
 # Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
 BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
-DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))
 
 
 def short(seed: int) -> Draw:
@@ -92,30 +83,6 @@ def calm(seed: int) -> Draw:
         broken=(),
         load_ms=3_000,
         habits=patient,
-    )
-
-
-def conditions(seed: int) -> Draw:
-    """Conditional writes and `delete_all`. Three seeds in four have crashes and network faults."""
-    rng = random.Random(f"{seed}/conditions")
-    scenario = _generate(seed, rng, rng.choice((3, 4, 5)), "conditions")
-    faulty = seed % 4 != 0
-    clients = tuple(
-        ClientProfile({"race": 5, "clear": 1}, timeout_ms=rng.choice((150, 400)), sloppy=sloppy)
-        for sloppy in (True, True, False)
-    )
-    return replace(
-        scenario,
-        config=replace(scenario.config, n=3, r=0, w=0, partitions=4),
-        habits=clients,
-        kinds=BESIDE_CLONES if faulty else (),
-        weather=scenario.weather if faulty else NetworkConditions(),
-        durability="fsync",
-        singly=False,
-        forced=(),
-        broken=(),
-        load_ms=2_000,
-        longest_ms=500,
     )
 
 
@@ -217,54 +184,6 @@ def returns(seed: int) -> Draw:
     )
 
 
-GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
-
-
-def groups(seed: int) -> Draw:
-    """Ordered groups and watch. Even seeds have every kind of fault; odd seeds change the ring."""
-    scenario, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
-    load_ms = 3_000
-    client = ClientProfile(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
-    careful = replace(client, levels=strict(scenario.config, scenario.copies))
-    if rng.random() < 0.4 and not scenario.singly:  # replicas often differ when they are listed
-        lagging = dict(scenario.forced) | {"copies lost": 0.25, "repair lost": 0.7}
-        config = replace(scenario.config, replica_timeout_ms=400, exchange_ms=1_000)
-        scenario = replace(scenario, forced=tuple(lagging.items()), config=config)
-    return replace(
-        scenario,
-        profile="groups",
-        watchers=3,
-        config=replace(scenario.config, partitions=min(scenario.config.partitions, 4)),
-        habits=(careful, careful, client),
-        steps=tuple(
-            x._replace(at_ms=x.at_ms * load_ms // scenario.load_ms) for x in scenario.steps
-        ),
-        load_ms=load_ms,
-        every_ms=rng.choice((100, 300, 600)),
-        longest_ms=min(scenario.longest_ms, 1_000),
-        broken=(),
-        core_ms=0,
-    )
-
-
-def expiry(seed: int) -> Draw:
-    """Expiring keys and purges. Three seeds in four have crashes and network faults."""
-    scenario, rng = conditions(seed), random.Random(f"{seed}/expiry")
-    client = ClientProfile({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
-    return replace(
-        scenario,
-        profile="expiry",
-        buries=True,
-        config=replace(
-            _short_deadlines(rng, scenario.config), timeout_ms_max=rng.choice((150, 300))
-        ),
-        habits=(client, replace(client, wandering=True, mixed=True), replace(client, via="n1")),
-        every_ms=rng.choice((500, 1_500, 3_000)),  # a purge needs a second without faults
-        forced=force.draw_chances(rng, force.OF_PURGES),
-        load_ms=6_000,
-    )
-
-
 def _short_deadlines(rng: random.Random, config: Config) -> Config:
     """Shorten the deadlines so that tombstones are purged within a second or two."""
     return replace(
@@ -284,29 +203,6 @@ def _deleting(rng: random.Random, client: ClientProfile) -> ClientProfile:
     weights = {**kept, "exhume": 100, "remove": 20, "churn": rng.choice((0, 20)), "borrow": 10}
     mortal = rng.choice((0.0, 0.1, 0.3))
     return replace(client, weights=weights, mortal=mortal, lanes=max(8, client.lanes))
-
-
-def clones(seed: int) -> Draw:
-    """Clones of nodes, combined with crashes and network faults."""
-    scenario, rng = short(seed), random.Random(f"{seed}/clones")
-    suspicion_ms = scenario.config.probe_timeout_ms + 200
-    config = replace(scenario.config, n=3, r=0, w=0, suspicion_ms=suspicion_ms, gossip_ms=100)
-    late = NetworkConditions(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
-    return replace(
-        scenario,
-        profile="clones",
-        config=config,
-        kinds=("clone", *rng.sample(BESIDE_CLONES, 3)),
-        weather=rng.choice((NetworkConditions(), late)),
-        every_ms=rng.choice((100, 300, 800)),
-        longest_ms=rng.choice((500, 1_500, 4_000)),
-        durability="fsync",
-        interval_ms=0,
-        singly=False,
-        broken=(),
-        core_ms=0,
-        forced=(),
-    )
 
 
 def wan(seed: int) -> Draw:
@@ -350,207 +246,6 @@ def wan(seed: int) -> Draw:
     )
 
 
-AVAILABLE_ACTIONS = (
-    *("read", "modify", "auto", "remove", "cold", "chain", "storm", "extend", "amend", "count"),
-    *("tag", "last", "guard", "discard", "cycle", "row", "range", "increment", "session"),
-)
-
-
-def available(seed: int) -> Draw:
-    """Most clients have `always_available`. One seed in three changes the ring."""
-    scenario, rng = (short if seed % 3 else membership)(seed), random.Random(f"{seed}/available")
-    config = Config(
-        partitions=rng.choice((4, 8)),
-        timeout_ms_max=1_000,
-        replica_timeout_ms=rng.choice((20, 50)),
-        hedge_ms_max=10,
-        background_timeout_ms=rng.choice((100, 400)),
-        probe_ms=100,
-        probe_timeout_ms=40,
-        suspicion_ms=rng.choice((80, 240)),
-        exchange_ms=rng.choice((300, 1_000)),
-        gossip_ms=200,
-    )
-    clients = tuple(
-        ClientProfile(
-            dict.fromkeys(rng.sample(AVAILABLE_ACTIONS, 10), 10) | {"scan": 1},
-            keys=3,
-            hot=0.5,
-            think_ms=rng.choice((100, 200)),
-            timeout_ms=rng.choice((300, 1_000, 1_000)),
-            lanes=3,
-            sloppy=rng.random() < 0.9,
-            mixed=rng.random() < 0.15,
-            durable=rng.choice((0.0, 0.0, 0.2)),
-            mortal=rng.choice((0.0, 0.0, 0.0, 0.1)),
-            forgetful=rng.random() < 0.5,
-            via="n1" if rng.random() < 0.2 and not scenario.steps else "",
-            always_available=number > 0,
-        )
-        for number in range(6)
-    )
-    others = ("kill", "after", "pause", "slow", *CUTS[len(SPLITS) :])
-    kinds = ("isolate", "split", "halves", *rng.sample(others, 2))
-    return replace(
-        scenario,
-        profile="available",
-        config=replace(config, n=scenario.config.n) if scenario.steps else config,
-        habits=clients,
-        kinds=(*kinds, "wipe") if seed % 3 == 1 else kinds,
-        weather=rng.choice((NetworkConditions(jitter_ms=2), scenario.weather)),
-        every_ms=rng.choice((400, 1_500, 2_500)),
-        longest_ms=rng.choice((1_500, 6_000)),
-        load_ms=scenario.load_ms if scenario.steps else 6_000,
-        durability="fsync",
-        interval_ms=0,
-        singly=False,
-        forced=(),
-        broken=(),
-        core_ms=0,
-    )
-
-
-def hot(seed: int) -> Draw:
-    """Many clients write the same keys. Even seeds have faults, and several coordinators."""
-    scenario, rng = available(3 * seed + 1), random.Random(f"{seed}/hot")
-    actions = ["storm", *rng.sample(("auto", "amend", "guard", "increment", "session"), 3)]
-    client = ClientProfile(dict.fromkeys(actions, 1), keys=1, think_ms=100, timeout_ms=1_000)
-    clients = [
-        replace(
-            client,
-            lanes=rng.choice((1, 1, 4, 8)),
-            forgetful=rng.random() < 0.5,
-            wandering=seed % 2 == 0 and rng.random() < 0.2,
-            always_available=rng.random() < 0.7,
-        )
-        for _ in range(16)
-    ]
-    if seed % 2:
-        scenario = replace(scenario, kinds=(), weather=NetworkConditions())
-    return replace(
-        scenario,
-        seed=seed,
-        profile="hot",
-        config=replace(scenario.config, replica_timeout_ms=150),
-        habits=tuple(clients),
-        every_ms=300,
-        longest_ms=600,
-        load_ms=1_500,
-    )
-
-
-def replicas(seed: int) -> Draw:
-    """A ring whose replication factor changes. In one seed of three, its members do too."""
-    scenario, rng = membership(seed), random.Random(f"{seed}/replicas")
-    nodes, n, load_ms = rng.choice((4, 5, 5, 6)), rng.choice((2, 3, 3, 4, 5)), 4_000
-    level = rng.choice((0, 0, 2)) if n <= 3 else 0  # with 2, plans for other N are refused
-    config = replace(scenario.config, n=n, r=level, w=level, partitions=rng.choice((4, 8)))
-    generator = ring_changes.StepGenerator(rng, [f"n{i + 1}" for i in range(nodes)], load_ms, 3)
-    if seed % 3 == 0:
-        generator.draw()
-    return replace(
-        scenario,
-        profile="replicas",
-        nodes=nodes,
-        config=replace(config, gossip_ms=200, ids_max=500_000),
-        steps=generator.draw_replicas(),
-        kinds=(*scenario.kinds, *rng.choice(DISK_LOSSES)),
-        habits=tuple(_varied_client(rng, config, "") for _ in range(4)),
-        forced=rng.choice(((), (), LAGGING)),
-        load_ms=load_ms,
-        drift=(),
-    )
-
-
-def scatter(seed: int) -> Draw:
-    """A ring with a scatter width, whose members change. In one seed of four, N does too."""
-    scenario, rng = membership(seed), random.Random(f"{seed}/scatter")
-    nodes, load_ms = rng.choice((6, 7, 8)), 5_000
-    config = replace(scenario.config, r=0, w=0, partitions=rng.choice((8, 16)), gossip_ms=200)
-    generator = ring_changes.StepGenerator(rng, [f"n{i + 1}" for i in range(nodes)], load_ms, 4)
-    generator.draw()
-    if seed % 4 == 0:
-        generator.draw_replicas()
-    return replace(
-        scenario,
-        profile="scatter",
-        nodes=nodes,
-        config=replace(config, ids_max=500_000),
-        steps=generator.draw_scatter_widths(),
-        habits=tuple(_varied_client(rng, config, "") for _ in range(3)),
-        load_ms=load_ms,
-        drift=(),
-    )
-
-
-VARIED_ACTIONS = (
-    *("blind", "auto", "remove", "cold", "chain", "churn", "borrow", "change", "extend", "count"),
-    *("tag", "fill", "last", "guard", "row", "range", "session"),
-)
-
-
-def _varied_client(rng: random.Random, config: Config, site: str) -> ClientProfile:
-    """Return a client with a few kinds of action, which usually uses strict quorums."""
-    weights = dict.fromkeys(rng.sample(VARIED_ACTIONS, 5), 10)
-    is_strict = rng.random() < 0.6
-    return ClientProfile(
-        {"read": 40, "modify": 20, "scan": 1, **weights},
-        keys=8,
-        think_ms=rng.choice((40, 80)),
-        lanes=2,
-        timeout_ms=rng.choice((400, 900)),
-        levels=strict(config, config.n) if is_strict else OWN_LEVELS,
-        sloppy=rng.random() < 0.8,
-        wandering=rng.random() < 0.2,
-        mixed=not is_strict and rng.random() < 0.3,
-        mortal=rng.choice((0.0, 0.0, 0.0, 0.1)),
-        always_available=not is_strict and rng.random() < 0.5,
-        site=site,
-    )
-
-
-def sites(seed: int) -> Draw:
-    """Sites with delay between them, each with its own clients. See `site_changes`."""
-    scenario, rng = available(3 * seed + 1), random.Random(f"{seed}/sites")
-    config = replace(
-        scenario.config,
-        n=rng.choice((2, 3, 3, 3)),
-        first_site=site_changes.SITES[0],
-        partitions=rng.choice((2, 4)),
-        probe_ms=rng.choice((200, 500, 500)),
-        probe_timeout_ms=100,
-        suspicion_ms=rng.choice((200, 400)),
-        background_timeout_ms=400,
-        exchange_ms=rng.choice((500, 1_500)),
-    )
-    changes = site_changes.SiteStepGenerator(rng, config.n)
-    steps = changes.draw(seed)
-    clients = [
-        replace(_varied_client(rng, config, site), spanning=rng.choice((0.0, 0.1, 0.3)))
-        for site in (*changes.members, *changes.members, "")
-    ]
-    kinds = ("site", "site", *rng.sample((*ring_changes.CALM, *LINKS), 3), *rng.choice(DISK_LOSSES))
-    return replace(
-        scenario,
-        seed=seed,
-        profile="sites",
-        nodes=len(changes.first),
-        sites=changes.first,
-        site_delay_ms=rng.choice((5, 20, 40)),
-        config=config,
-        steps=steps,
-        habits=tuple(clients),
-        watchers=rng.choice((0, 0, 2)),
-        kinds=kinds if rng.random() < 0.9 else (),
-        forced=rng.choice(((), (), LAGGING)),
-        every_ms=rng.choice((300, 800, 2_000)),
-        longest_ms=rng.choice((500, 1_500, 4_000)),
-        load_ms=site_changes.LOAD_MS,
-        encode=seed % 16 == 7,
-        drift=(),
-    )
-
-
 def swarm(seed: int) -> Draw:
     """Any combination of features."""
     return generate(seed, choose(seed), "swarm")
@@ -563,17 +258,17 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "membership": membership,
     "deletes": deletes,
     "turnover": turnover,
-    "clones": clones,
+    "clones": presets.clones,
     "returns": returns,
-    "conditions": conditions,
-    "groups": groups,
-    "expiry": expiry,
+    "conditions": presets.conditions,
+    "groups": presets.groups,
+    "expiry": presets.expiry,
     "wan": wan,
-    "available": available,
-    "hot": hot,
-    "replicas": replicas,
-    "scatter": scatter,
-    "sites": sites,
+    "available": presets.available,
+    "hot": presets.hot,
+    "replicas": presets.replicas,
+    "scatter": presets.scatter,
+    "sites": presets.sites,
     "swarm": swarm,
 }
 

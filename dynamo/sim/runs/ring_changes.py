@@ -4,8 +4,6 @@ recipe      two nodes join and then two leave, with no other change (riak_kv#175
 moves       one to five changes of any kind, in any order, at random intervals
 crossing    two operators act simultaneously through different nodes
 regret      a change that is aborted soon afterwards
-replicas    changes of N, some aborted or contradicted across a network partition
-scatter     a scatter width is set early, and later changed, removed or aborted
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from dynamo.sim.failures.faults import LINKS
 NODES_MAX = 9
 CALM = ("kill", "before", "after", "sending", "pause", "slow", "unreadable", "fsync", "skew")
 VERBS = ("join", "join", "leave", "leave", "remove", "replace", "relieve", "reweight")
-COUNTS = (1, 2, 2, 3, 3, 4, 4, 5, 5)  # replication factors
 
 
 class StepGenerator:
@@ -36,37 +33,6 @@ class StepGenerator:
         """Generate the steps of a seed, in time order."""
         kinds = (self._join_then_leave, self._moves, self._moves, self._concurrent, self._aborted)
         self._rng.choice(kinds)()
-        return tuple(sorted(self.steps))
-
-    def draw_replicas(self) -> tuple[Step, ...]:
-        """Add changes of the replication factor, and return all steps in time order."""
-        rng = self._rng
-        for _ in range(rng.choice((1, 2, 3, 4))):
-            at_ms, way = rng.randrange(self._load_ms - 500), rng.random()
-            if way < 0.3:  # an operator with `via` 0 asks n2, and one with 1 asks n3
-                self.steps.append(Step(at_ms, "cut", ("n1", "n2")))
-                self.steps += [
-                    Step(at_ms + 1, "replicas", (), x, rng.choice(COUNTS)) for x in (0, 1)
-                ]
-            else:
-                self._add(at_ms, "replicas", (), rng.choice(COUNTS))
-            if rng.random() < 0.3:
-                self._add(at_ms + rng.choice((20, 50, 100, 500)), "abort", ())
-        return tuple(sorted(self.steps))
-
-    def draw_scatter_widths(self) -> tuple[Step, ...]:
-        """Add changes of the scatter width, and return all steps in time order."""
-        rng = self._rng
-        self._add(self._at(0.05), "scatter-width", (), rng.choice((2, 3, 4, 4)))
-        for _ in range(rng.choice((0, 0, 1, 2))):
-            at_ms = rng.randrange(self._load_ms - 500)
-            if rng.random() < 0.3:
-                self.steps.append(Step(at_ms, "cut", ("n1", "n2")))
-                self.steps += [Step(at_ms + 1, "scatter-width", (), x, 2 * x) for x in (0, 1)]
-            else:
-                self._add(at_ms, "scatter-width", (), rng.choice((0, 1, 2, 4)))
-            if rng.random() < 0.3:
-                self._add(at_ms + rng.choice((20, 50, 100, 500)), "abort", ())
         return tuple(sorted(self.steps))
 
     def _at(self, share: float) -> int:

@@ -20,6 +20,7 @@ from dynamo.sim.runs.features import FAULTS, FEATURES, ILLEGAL, OPERATIONS, RING
 from dynamo.sim.runs.scenario import Draw
 
 LOAD_MS = 4_000
+NODES = (3, 4, 4, 5, 5, 6)
 # The share of seeds in which a whole group is off. Some checks need a stable or a healthy ring,
 # which so many independent choices would almost never produce.
 GROUPS_OFF = {"operations": (OPERATIONS, 0.25), "faults": (FAULTS, 0.15)}
@@ -44,9 +45,11 @@ def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, 
     return tuple(chosen)
 
 
-def generate(seed: int, features: tuple[str, ...], profile: str) -> Draw:
-    """Return the scenario of a seed with these features."""
-    scenario = _plain(seed, random.Random(f"{seed}/ring"))
+def generate(
+    seed: int, features: tuple[str, ...], profile: str, nodes: tuple[int, ...] = NODES
+) -> Draw:
+    """Return the scenario of a seed with these features, and one of these numbers of nodes."""
+    scenario = _plain(seed, random.Random(f"{seed}/ring"), nodes)
     scenario = _apply(scenario, [name for name in features if name in RING])
     scenario = workloads.clients(scenario, random.Random(f"{seed}/clients"))
     scenario = _apply(scenario, [name for name in features if name not in RING])
@@ -64,7 +67,7 @@ def _apply(scenario: Draw, names: list[str]) -> Draw:
     return scenario
 
 
-def _plain(seed: int, rng: random.Random) -> Draw:
+def _plain(seed: int, rng: random.Random, nodes: tuple[int, ...]) -> Draw:
     """Return a healthy ring without clients, whose timeouts suit a run of a few seconds."""
     config = Config(
         partitions=rng.choice((2, 4, 4, 8)),
@@ -83,7 +86,7 @@ def _plain(seed: int, rng: random.Random) -> Draw:
     )
     return Draw(
         seed=seed,
-        nodes=rng.choice((3, 4, 4, 5, 5, 6)),
+        nodes=rng.choice(nodes),
         config=config,
         weather=NetworkConditions(),
         kinds=(),

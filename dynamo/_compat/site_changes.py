@@ -1,13 +1,4 @@
-"""Generates the sites of a ring and the operator steps that change them.
-
-Seeds take the main changes in turn, and most also have changes within a site:
-
-    none      only faults
-    add       a site is added; in some seeds the change is aborted
-    retire    a site is retired; in some seeds the change is aborted, or its nodes leave
-    destroy   a site is lost permanently and removed by force
-    wipe      a site other than the first loses all its disks
-"""
+"""The step generator of the profile `sites` in 0.5.0. Nothing in the package uses it."""
 
 from __future__ import annotations
 
