@@ -6,11 +6,14 @@ from dynamo.client import merge
 from dynamo.client.calls import deleting
 from dynamo.client.merge import newest
 from dynamo.core.base import messages as m
+from dynamo.core.cluster import bootstrap
 from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.core.coordinator.writes import Writes
+from dynamo.core.tombstones import marks
+from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.sim.bugs.available import isolated
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.bugs.sites import CROWDED_SITES
+from dynamo.sim.bugs.sites import CROWDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
 
 bug = BugRegistry("swarm")
 
@@ -42,3 +45,29 @@ def delete_without_a_replica_returns(patcher: Patcher) -> None:
     """A delete that reaches only fallback nodes returns normally, and the key survives."""
     patcher.set(Writes, "_check_delete", lambda self, op, clock: None)
     patcher.set(deleting, "was_stored_without_replica", lambda response: False)
+
+
+@bug(
+    "Y5: the marks of a removed site may equal those of a later purge",
+    "I3",
+    "I1",
+    "I4",
+    "I6",
+    trigger=SITE_RETURNS,
+)
+def incomplete_sweeps_trusted(patcher: Patcher) -> None:
+    """A removed node counts the sweeps that it saw while cut off, and resurrects purged keys."""
+    real = SweepMarks.record_sweep
+
+    def record_sweep(self: SweepMarks, partition: int, mark: int) -> None:
+        real(self, partition, mark)
+        self.record_completed(partition, mark)
+
+    patcher.set(SweepMarks, "record_sweep", record_sweep)
+    patcher.set(marks, "REMOVAL_GAP", 0)
+
+
+@bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
+def first_site_founds_again(patcher: Patcher) -> None:
+    """A first site that has lost all its disks creates an empty ring while it is cut off."""
+    patcher.set(bootstrap, "other_site_seeds", lambda cluster: [])

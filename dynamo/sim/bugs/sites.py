@@ -10,12 +10,9 @@ from dynamo.core.admin.ring_listing import RingListing
 from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import ALL_SITES
-from dynamo.core.cluster import bootstrap
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum import sites
 from dynamo.core.quorum.sites import Names, SiteMap, SiteQuorum
-from dynamo.core.tombstones import marks
-from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import Trigger, scenario_with
@@ -195,29 +192,3 @@ def site_lists_all_nodes(patcher: Patcher) -> None:
     """A client with `site=` is given the replicas of every site."""
     real = RingListing._list
     patcher.set(RingListing, "_list", lambda self, site: real(self, ALL_SITES)._replace(site=site))
-
-
-@bug(
-    "Y5: the marks of a removed site may equal those of a later purge",
-    "I3",
-    "I1",
-    "I4",
-    "I6",
-    trigger=SITE_RETURNS,
-)
-def incomplete_sweeps_trusted(patcher: Patcher) -> None:
-    """A removed node counts the sweeps that it saw while cut off, and resurrects purged keys."""
-    real = SweepMarks.record_sweep
-
-    def record_sweep(self: SweepMarks, partition: int, mark: int) -> None:
-        real(self, partition, mark)
-        self.record_completed(partition, mark)
-
-    patcher.set(SweepMarks, "record_sweep", record_sweep)
-    patcher.set(marks, "REMOVAL_GAP", 0)
-
-
-@bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
-def first_site_founds_again(patcher: Patcher) -> None:
-    """A first site that has lost all its disks creates an empty ring while it is cut off."""
-    patcher.set(bootstrap, "other_site_seeds", lambda cluster: [])
