@@ -265,6 +265,10 @@ class StepRunner:
 
     def remove_lost_nodes(self) -> None:
         """After the faults end, remove the lost nodes that the ring still waits for."""
+        world = self._world
+        # A commit may have reached only nodes that were then removed.
+        members = [name for name in world.running if world.census.status(name) != REMOVED]
+        world.census.reload_statuses(world.hosts[name].disk for name in members)
         self._force_out()
         self._force_out()  # a removal that was still being committed may need force too
         if self._world.network.sites:
@@ -407,6 +411,7 @@ class StepRunner:
         if not self._limits.lose_site(step.site):
             return False
         names = tuple(world.network.in_site(step.site, world.hosts))
+        world.oracle.isolated_sites.add(step.site)
         self._cut(step._replace(names=names), EXPELLED_MS)
         for number in range(1, step.weight):
             world.at(world.now_ms + EXPELLED_MS * number // step.weight, self._restart, names)

@@ -34,6 +34,8 @@ from dynamo.sim.checkers.oracle import OK, Write
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk
 
+NO_LIMIT = 1 << 30
+
 
 class AckChecker:
     """Tracks in-flight puts and checks their acknowledgements."""
@@ -99,14 +101,14 @@ class AckChecker:
         acked = message.acked if put.flags & m.SLOPPY else ()
         needed = self._needed_now(put, before, node, acked)
         if needed.get(site) and world.network.sites and not message.overwritten:
-            self.acknowledged.append(Acknowledged(world.now_ms, site, write))
+            self.acknowledged.append(Acknowledged(world.now_ms, site, write, node))
         if message.degraded:
             needed = {at: min(w, 1) for at, w in needed.items()}
-        self._check(write, put, stored, site, needed)
+        self._check(write, put, stored, node, needed)
         if put.pw:
             primary, before = self._primary[client, message.req]
             self._check(
-                write, primary, stored, site, self._needed_now(primary, before, node, acked)
+                write, primary, stored, node, self._needed_now(primary, before, node, acked)
             )
 
     def _needed_now(
@@ -126,10 +128,15 @@ class AckChecker:
         return {at: min(view.get(at, 0) for view in views) for at in sites}
 
     def _check(
-        self, write: Write, put: m.Put, stored: Collection[m.Put], site: str, needed: dict[str, int]
+        self, write: Write, put: m.Put, stored: Collection[m.Put], node: str, needed: dict[str, int]
     ) -> None:
         """Check that one of the puts `stored` is on the disks that the options of `put` require."""
+        site = self._world.network.site_of(node)
         disks = {at: self._disks(write, put, stored, at, w) for at, w in needed.items() if w}
+        if site not in needed and put.flags & m.SLOPPY:
+            # A node of a retired site is a fallback node for the replicas that serve it.
+            own = [name for name in self._disks(write, put, stored, site, NO_LIMIT) if name == node]
+            disks = {at: names + own for at, names in disks.items()}
         if site in disks:
             self._world.oracle.on_disks(write, needed[site], disks[site])
         met = [at for at, w in needed.items() if len(disks.get(at, ())) >= w]

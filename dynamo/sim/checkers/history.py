@@ -108,11 +108,12 @@ class Write:
 
 
 class Acknowledged(NamedTuple):
-    """A stored put, with the time and site of its acknowledgement."""
+    """A stored put, with the time, site and node of its acknowledgement."""
 
     at_ms: int
     site: str
     write: Write
+    node: str = ""
 
 
 class KeyHistory:

@@ -12,7 +12,7 @@ from itertools import permutations
 from typing import Any
 
 from dynamo.core.admin import lag_reports
-from dynamo.core.cluster.items import IN
+from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
@@ -63,15 +63,28 @@ class LagChecker(Checker):
         world, write, in_site = self.world, ack.write, self.world.network.in_site
         if write.scope is UNSENT or (write.frail and self.oracle.loss_ms >= write.begun_ms):
             return False
+        if self._is_outside(ack):
+            return False
         world.mark("write covered by the reported lag")
         ownership = world.table.ownerships[partition_of(write.key, world.config.partitions)]
         replicas = in_site(target, ownership.readers)
         names = in_site(target, world.hosts)
         holders = world.acks.holders(write, names)
         holders += [
-            x for x in names if x not in holders and world.hosts[x].lost_ms >= write.begun_ms
+            x
+            for x in names
+            if x not in holders
+            and (world.hosts[x].lost_ms >= write.begun_ms or world.clones.serve(x))
         ]
         return bool(replicas) and len(holders) < quorum(len(replicas))
+
+    def _is_outside(self, ack: Acknowledged) -> bool:
+        """Whether the members of a write's site cannot know it: a clone or removed node has it."""
+        world = self.world
+        names = world.network.in_site(ack.site, world.hosts)
+        members = [x for x in names if world.census.status(x) != REMOVED]
+        is_outside = ack.node not in members or world.clones.serve(ack.node)
+        return is_outside and not world.acks.holders(ack.write, members)
 
     def _too_high(self) -> list[str]:
         world = self.world

@@ -141,6 +141,7 @@ class Oracle:
         self.loss_ms = -1  # when a disk last lost data
         # Two processes serve under one name, so reads are checked only at rest.
         self.two_serve = False
+        self.isolated_sites: set[str] = set()  # cut off for removal; their writes arrive late
         self.site_count = 1  # including sites that were retired or destroyed
 
     def keys(self) -> list[bytes]:

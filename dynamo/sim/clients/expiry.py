@@ -21,6 +21,8 @@ from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.rows.identity import PREFIX_BYTES
 from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
+from dynamo.core.values.dvv import counter
+from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.history import OK
 from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.conditions import STRICT
@@ -97,6 +99,15 @@ def _unpurged(client: SimClient, key: bytes, versions: Versions) -> Versions:
     return {a: n for a, n in versions.items() if client.world.acks.purged_up_to(storage_key, a) < n}
 
 
+def _on_members(client: SimClient, key: bytes, versions: Versions) -> Versions:
+    """Return the versions that a member has. Others may be only on a removed node or lost disk."""
+    world = client.world
+    storage_key = ring.storage_key(key, world.config.partitions)
+    disks = [host.disk for name, host in world.hosts.items() if world.census.inside(name)]
+    clocks = [clock_of(obj) for disk in disks for obj in disk.held(storage_key)]
+    return {a: n for a, n in versions.items() if any(counter(x, a) >= n for x in clocks)}
+
+
 def _has_all_records(client: SimClient) -> bool:
     """Whether no node has dropped its record of a purge."""
     nodes = [host.node for host in client.world.hosts.values() if host.node is not None]
@@ -137,7 +148,7 @@ def _read_in_session(client: SimClient, key: bytes, required: Versions) -> Lane:
         missing = uncovered(required, peek(stop.value.op.response.context))
         if missing:
             world.mark("session read a purged key")
-        if lacking := _unpurged(client, key, missing):
+        if lacking := _on_members(client, key, _unpurged(client, key, missing)):
             client.oracle.accuse("I21", key, f"a session accepted a read without {lacking}")
     except StaleRead as error:
         world.mark("session raised StaleRead")

@@ -31,7 +31,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
-from dynamo.sim.checkers.history import FAIL, INFO, OK, Write, bits_of
+from dynamo.sim.checkers.history import FAIL, INFO, OK, UNSENT, Write, bits_of
 from dynamo.sim.checkers.history import Seen as Bits
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict, vary
@@ -267,7 +267,8 @@ class SimClient(Caller):
         number = (self.name, self._serial)
         oracle.begin(number, op, op.deadline_ms)
         if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
-            write.scope = self.scope(op.params.sites)
+            is_isolated = self.home in oracle.isolated_sites
+            write.scope = UNSENT if is_isolated else self.scope(op.params.sites)
             write.frail |= self.level(op.params.w, self.world.config.w) < self._default_w
 
         def end(op: Op) -> None:

@@ -70,7 +70,7 @@ class GlobalView:
         self.wishes: dict[str, DesiredStatus] = {}
         # What each node keeps outside its disk, as in `server.site_seeds`.
         self._site_seeds: dict[str, list[str]] = {}
-        self.n_max = config.n  # the highest replication factor that the run may request
+        self.n_min = self.n_max = config.n  # the replication factors that the run may request
 
     def enlist(self, name: str) -> None:
         """Give a host its addresses."""

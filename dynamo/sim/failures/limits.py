@@ -57,6 +57,12 @@ class LossLimits:
         self._world.mark("loss withheld")
         return False
 
+    def may_clone(self, name: str) -> bool:
+        """Like `may_lose`, for the disk of a clone, which is lost with the writes it accepts."""
+        world = self._world
+        w = self._w or resolve_level(0, world.config.w, world.census.n_min)
+        return w > 1 and self.may_lose(name)
+
     def _allows(self, name: str, rows: list[dict[str, None]], only: bytes | None = None) -> bool:
         """Whether a disk may lose rows, each of which the listed hosts have already lost."""
         world, copies = self._world, self.copies(self._world.network.site_of(name))
@@ -65,7 +71,9 @@ class LossLimits:
         w = resolve_level(0, world.config.w, min(copies, world.config.n))
         if unseen + 1 < (self._w or w):
             return True
-        return copies > 1 and self._caught_up(name) and not only_copy(world.hosts, name, only)
+        if copies < 2 or world.clones.running:
+            return False
+        return self._caught_up(name) and not only_copy(world.hosts, name, only)
 
     def _beside(self, name: str, names: Iterable[str]) -> list[str]:
         """Return those of `names` that are in a host's site."""

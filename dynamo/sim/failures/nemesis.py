@@ -353,7 +353,8 @@ class Nemesis:
 
     def _start_clone(self, fault: Fault, snapshot: Snapshot) -> None:
         world, (apart,) = self._world, fault.groups
-        if world.clones.running:  # two clones could be the only holders of a write
+        # Two clones could be the only holders of a write.
+        if world.clones.running or not self.limits.may_clone(fault.host):
             return
         alias = world.clones.start(fault.host, snapshot, apart)
         for_ms = fault.for_ms + CLONE_MS  # time for it to start serving and then be detected

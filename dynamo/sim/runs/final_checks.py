@@ -16,7 +16,7 @@ from dynamo.core.antientropy.merkle_diff import LATE_MAX, WALK_TIMEOUT_MS
 from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import LEFT
+from dynamo.core.cluster.items import LEFT, REMOVED
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
@@ -188,6 +188,12 @@ def _check_key(
     ring_ms: dict[str, int],
 ) -> None:
     oracle = world.oracle
+    storage_key = ring.storage_key(key, world.config.partitions)
+    quarantined = [name for name, host in world.hosts.items() if host.disk.peek(ASIDE, storage_key)]
+    if quarantined:
+        world.mark("keys left to people")  # it is unknown which values were deleted
+    if any(world.census.status(name) == REMOVED for name in quarantined):
+        return  # the node that returned may have its only copy of an acknowledged write
     for prefix, checker_of in OWN_CHECKERS.items():
         if key.startswith(prefix):
             checker_of(world).judge(
@@ -195,7 +201,6 @@ def _check_key(
             )
             return
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
-    storage_key = ring.storage_key(key, world.config.partitions)
     views: dict[str, list[str]] = {}
     held: dict[str, None] = {}
     ends: dict[str, int] = {}  # uid -> when it expires
@@ -229,9 +234,7 @@ def _check_key(
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
                 set_elements.update(dict.fromkeys(elements(payload)))
-    if any(host.disk.peek(ASIDE, storage_key) for host in world.hosts.values()):
-        world.mark("keys left to people")  # it is unknown which values were deleted
-    else:
+    if not quarantined:
         oracle.at_rest(key, views, list(held))
     if key.startswith(SET_PREFIX) and any(key in reader.answers for reader in readers):
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)

@@ -155,7 +155,8 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
         zones=scenario.zones,
     )
     world.buries, world.faultless = scenario.buries, scenario.faultless
-    counts = [step.weight for step in scenario.steps if step.verb == "replicas"]
+    counts = [step.weight for step in scenario.steps if step.verb == "replicas" and step.weight]
+    world.census.n_min = min([scenario.copies, *counts])
     world.census.n_max = max([scenario.config.n, *counts])
     world.judges = [*world.judges, EvidenceRecorder(world)]
     if scenario.checks_handoff:
