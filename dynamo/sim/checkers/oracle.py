@@ -173,7 +173,10 @@ class Oracle:
         """Whether a strict read must include a write, or one that covers it."""
         if not write.strict or write.ended_ms >= begun_ms or write.scope is UNSENT:
             return False
-        return write.scope.site == scope.site or write.scope.sites + scope.sites > self.site_count
+        overlaps = write.scope.sites + scope.sites > self.site_count
+        return write.scope.site == scope.site or (
+            overlaps and scope.site not in self.isolated_sites
+        )
 
     # --- operations -----------------------------------------------------------------------------
 

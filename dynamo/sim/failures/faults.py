@@ -28,6 +28,7 @@ down. Each fault reverts itself unless `heal` does so first.
     flap       a network partition that repeatedly starts and heals
     swizzle    the links of several hosts stall one by one and resume in another order
     site       the host's site, with its clients, is cut off from the other sites
+    rack       one or two hosts and all clients against the rest, for seconds; once per run
     slow       extra latency on every frame to or from a host
 
   disks
@@ -79,12 +80,13 @@ DISKS = (
 )
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
-# Injected only on request: the first is beyond the guarantees, and the others have own profiles.
-ON_REQUEST = ("restore", "clone", "site")
+# Injected only on request: the first is beyond the guarantees, and swarm seeds have the others.
+ON_REQUEST = ("restore", "clone", "site", "rack")
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
+RACK_MS = 2_000  # long enough for a host to detect that its peers are down
 
 
 class Fault(NamedTuple):
@@ -125,6 +127,10 @@ def schedule(
             hold = rng.random() < (0.8 if kind == "swizzle" else 0.3)
         elif kind in ("fsync", "site"):
             hold = rng.random() < 0.5
+        elif kind == "rack":
+            inside = dict.fromkeys((host, rng.choice((host, rng.choice(hosts)))))
+            groups = (*inside, *clients), tuple(name for name in hosts if name not in inside)
+            for_ms += RACK_MS
         elif kind == "clone":
             groups = (tuple(rng.sample(hosts, rng.randrange(len(hosts) + 1))),)
         if kind in ("pause", "freeze") and rng.random() < 0.3:

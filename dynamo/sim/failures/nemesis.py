@@ -46,6 +46,7 @@ class Nemesis:
             "flap": self._flap,
             "swizzle": self._swizzle,
             "site": self._cut_off_site,
+            "rack": lambda fault: not self.injected["rack"] and self._cut(fault),
             "slow": self._slow,
             "kill": self._kill,
             "loop": self._loop,

@@ -17,7 +17,7 @@ from dynamo.sim.runs import operator_steps as steps
 from dynamo.sim.runs import workloads
 from dynamo.sim.runs.environment import option
 from dynamo.sim.runs.scenario import Change
-from dynamo.sim.runs.workloads import actions, call_option, idle_client
+from dynamo.sim.runs.workloads import actions, call_option, dedicated_clients
 
 Pair = tuple[str, str]
 
@@ -46,8 +46,8 @@ def _faults(*kinds: str, chance: float = 0.35, needs: str = "") -> Feature:
     return Feature((env.faults(*kinds),), evidence, chance, needs)
 
 
-def _site_departure(*verbs: str, seen: str) -> Feature:
-    return _feature(steps.site_departure(*verbs), seen=seen, chance=0.35, needs="sites")
+def _site_departure(*verbs: str, seen: str, also: tuple[Change, ...] = ()) -> Feature:
+    return _feature(steps.site_departure(*verbs), *also, seen=seen, chance=0.35, needs="sites")
 
 
 def _committed(*verbs: str) -> tuple[str, ...]:
@@ -62,14 +62,15 @@ RING = {
     "interval durability": _feature(env.interval_durability),
     "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
 }
+_INVALIDATING = dedicated_clients(800, invalidate=1)
 ACTIONS = {
     "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),
     "plain puts": _feature(actions(auto=15, save=4, repeat=4), seen="op auto"),
-    "deletes": _feature(actions(remove=5, churn=5, invalidate=20), seen="deleted", chance=0.5),
+    "deletes": _feature(actions(remove=5, churn=5), _INVALIDATING, seen="deleted", chance=0.5),
     "purges": _feature(
         env.short_deadlines,
         actions(churn=8),
-        idle_client(exhume=1),
+        dedicated_clients(200, exhume=1),
         seen="rows collected",
         chance=0.4,
     ),
@@ -77,20 +78,27 @@ ACTIONS = {
     "groups": _feature(actions(row=15, range=8), seen="range completed"),
     "watches": _feature(actions(row=15), option(watchers=(2, 3)), seen="watch delivered a state"),
     "last write wins": _feature(actions(last=15, discard=4, clear_newest=1), seen="op last"),
-    "crdts": _feature(actions(count=8, tag=8, fill=5), seen=("op count", "op tag", "op fill")),
+    "crdts": _feature(
+        actions(count=8, tag=8, fill=5, empty=3), seen=("op count", "op tag", "op fill")
+    ),
     "conditions": _feature(actions(race=4, guard=8, change=5), seen=("op race", "op guard")),
     "delete_all": _feature(actions(clear=3), seen="delete_all completed"),
     "scans": _feature(actions(scan=3, inspect=1), seen="scan completed"),
-    "modify": _feature(actions(extend=8, amend=6, revise=10), seen="set modified", chance=0.4),
+    "modify": _feature(
+        actions(extend=8, amend=6),
+        dedicated_clients(1_200, revise=1),
+        seen="set modified",
+        chance=0.4,
+    ),
     "edits": _feature(actions(increment=10, session=10), seen=("op increment", "op session")),
     "old contexts": _feature(
         actions(borrow=8),
         call_option(stale=(0.1, 0.3)),
         seen=("stale context used", "context of another client used"),
     ),
-    "ttl": _feature(idle_client(cycle=1), seen="op cycle"),
+    "ttl": _feature(dedicated_clients(200, cycle=1), seen="op cycle"),
     "hot keys": _feature(
-        workloads.hot_keys,
+        dedicated_clients(300, lanes=4, storm=1),
         actions(crowd=5),
         seen=("put overwritten", "put overwritten in its client"),
         chance=0.35,
@@ -117,8 +125,10 @@ SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),
     "slow links": _feature(env.slow_links, chance=0.25),
 }
+# A return matters most if keys were deleted and purged during the absence.
+_PURGING = (env.short_deadlines, _INVALIDATING)
 OPERATIONS = {
-    "returning node": _feature(steps.departure("expel"), seen=_committed("expel")),
+    "returning node": _feature(steps.departure("expel"), *_PURGING, seen=_committed("expel")),
     "join": _feature(steps.join, seen=_committed("join")),
     "leave": _feature(steps.departure("leave"), seen=_committed("leave")),
     "lost node": _feature(
@@ -131,7 +141,7 @@ OPERATIONS = {
         steps.setting("scatter-width", 0, 2, 3, 4, 4), seen=_committed("scatter-width")
     ),
     "site added": _feature(steps.add_site, seen="site added", chance=0.4, needs="sites"),
-    "returning site": _site_departure("expel-site", seen="committed: expel-site"),
+    "returning site": _site_departure("expel-site", seen="committed: expel-site", also=_PURGING),
     "site wiped": _site_departure("wipe", "rebuild", "rebuild", seen="site wiped"),
     "site destroyed": _site_departure("destroy", seen="committed: destroy"),
     "site retired": _site_departure("replicas", seen="site retired"),
@@ -142,6 +152,7 @@ FAULTS = {
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
     "network partitions": _faults(*CUTS, chance=0.5),
     "site partitions": _faults("site", chance=0.6, needs="sites"),
+    "isolated clients": _feature(env.faults("rack"), steps.spare_node, seen="fault rack"),
     "disk loss": _faults("wipe", "torn", "power", "relapse"),
     "corruption": _faults("forget", "rot", "block"),
     "disk errors": _faults("unreadable", "fsync", "full"),

@@ -51,6 +51,11 @@ def _with_spare_node(scenario: Draw, site: str) -> Draw:
     return scenario
 
 
+def spare_node(scenario: Draw, rng: random.Random) -> Draw:
+    """Ensure that each node of a ring without sites lacks some keys."""
+    return scenario if scenario.sites else _with_spare_node(scenario, "")
+
+
 def join(scenario: Draw, rng: random.Random) -> Draw:
     names = _new_names(scenario, rng.choice((1, 1, 2)))
     return _with(scenario, _step(scenario, rng, "join")._replace(names=names))

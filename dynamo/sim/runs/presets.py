@@ -64,7 +64,7 @@ clones = Preset("clones", ("clones",), (), (*_CLIENTS, *_LOSSLESS_FAULTS))
 available = Preset(
     "available",
     ("always_available", "network partitions"),
-    ("modify", "conditions", "last write wins", "edits", "hot keys"),
+    ("isolated clients", "modify", "conditions", "last write wins", "edits", "hot keys"),
     (*_CLIENTS, *_LOSSLESS_FAULTS, "disk loss", "join", "leave"),
 )
 hot = Preset(

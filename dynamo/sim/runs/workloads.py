@@ -45,22 +45,20 @@ def _site(scenario: Draw, number: int) -> str:
 
 
 def _some_clients(
-    scenario: Draw, rng: random.Random, change: Callable[[ClientProfile], ClientProfile]
+    scenario: Draw, rng: random.Random, change: Callable[[ClientProfile], ClientProfile], among: int
 ) -> Draw:
-    certain = rng.randrange(CLIENTS)
-    return replace(
-        scenario,
-        habits=tuple(
-            change(client) if client and (rng.random() < SHARE or number == certain) else client
-            for number, client in enumerate(scenario.habits)
-        ),
-    )
+    """Change some of the first `among` clients."""
+    certain, changed = rng.randrange(CLIENTS), list(scenario.habits)
+    for number, client in enumerate(changed[:among]):
+        if client and (rng.random() < SHARE or number == certain) and not client.loner:
+            changed[number] = change(client)
+    return replace(scenario, habits=tuple(changed))
 
 
 def actions(**weights: int) -> Change:
-    """Give some clients these actions."""
+    """Give some clients these actions, except those that were added for an action of their own."""
     return lambda scenario, rng: _some_clients(
-        scenario, rng, lambda client: replace(client, weights=client.weights | weights)
+        scenario, rng, lambda client: replace(client, weights=client.weights | weights), CLIENTS
     )
 
 
@@ -71,7 +69,7 @@ def call_option(**choices: tuple[Any, ...]) -> Change:
         def chosen(client: ClientProfile) -> ClientProfile:
             return replace(client, **{name: rng.choice(x) for name, x in choices.items()})
 
-        return _some_clients(scenario, rng, chosen)
+        return _some_clients(scenario, rng, chosen, len(scenario.habits))
 
     return change
 
@@ -89,26 +87,22 @@ def chosen_nodes(scenario: Draw, rng: random.Random) -> Draw:
         ways: list[dict[str, Any]] = [{"wandering": True}, {"pinned": node}, {"via": node}]
         return replace(client, **rng.choice(ways))
 
-    return _some_clients(scenario, rng, chosen)
+    return _some_clients(scenario, rng, chosen, len(scenario.habits))
 
 
-def hot_keys(scenario: Draw, rng: random.Random) -> Draw:
-    """Add clients that overwrite one key concurrently."""
-    client = ClientProfile({"storm": 1}, keys=1, think_ms=300, timeout_ms=1_000, lanes=4)
-    more = [
-        replace(client, forgetful=rng.random() < 0.5, site=_site(scenario, number))
-        for number in range(2)
-    ]
-    return replace(scenario, habits=(*scenario.habits, *more))
+def dedicated_clients(think_ms: int, lanes: int = 6, **weights: int) -> Change:
+    """Add two clients, in different sites if possible, that do nothing but these actions.
 
-
-def idle_client(**weights: int) -> Change:
-    """Add a client for actions that wait for seconds, and would leave the others idle."""
+    With their many lanes, they continue while some of the actions wait or time out.
+    """
 
     def change(scenario: Draw, rng: random.Random) -> Draw:
-        site = _site(scenario, rng.randrange(CLIENTS))
-        client = ClientProfile(weights, think_ms=60, lanes=12, site=site)
-        return replace(scenario, habits=(*scenario.habits, client))
+        client = ClientProfile(weights, keys=1, think_ms=think_ms, timeout_ms=1_000, lanes=lanes)
+        more = [
+            replace(client, forgetful=rng.random() < 0.5, site=_site(scenario, number))
+            for number in range(2)
+        ]
+        return replace(scenario, habits=(*scenario.habits, *more))
 
     return change
 
