@@ -107,7 +107,9 @@ class ForwardOperation(Operation):
         local = self._table.local(self.partition)
         self.owners = local.readers
         if self.is_put and self.ownership.next:
-            self.owners += tuple(name for name in local.writers if name not in self.owners)
+            # Not to another site, whose quorum would omit the replicas of this retiring one.
+            writers = self._table.sites.part(local.writers, local.site)
+            self.owners += tuple(name for name in writers if name not in self.owners)
         if self._earlier_only:
             self.owners = replicas_before(self._me, local.readers)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN

@@ -228,6 +228,19 @@ def test_retiring_a_site_hands_over_writes_that_it_had_not_sent():
     assert (hand.ring("n1").site, hand.ring("n1", "eu").code) == ("us", m.INVALID)
 
 
+def test_retiring_site_does_not_forward_a_put_to_the_site_that_replaces_it():
+    hand = SiteRing(4)
+    hand.add_site("us")
+    (spare,) = {"n1", "n2", "n3", "n4"} - {*hand.owners()}
+    hand.hold = lambda source, target, message: isinstance(message, m.Roots)
+    hand.stage_replicas(0, "eu")
+    commit(hand, "n1")
+    hand.until(lambda: all(x.table.ownerships[hand.partition()].next for x in hand.nodes.values()))
+    hand.lose = lambda source, target, x: type(x) in (m.Forward, m.Replicate) and target[0] == "n"
+    assert isinstance(hand.put(spare, timeout_ms=2_000, ms=2_000), m.Failed)
+    assert hand.holders("v") == []
+
+
 def test_a_site_that_is_added_again_is_the_newest():
     hand = SiteRing()
     hand.add_site("us")
