@@ -91,6 +91,13 @@ def short_deadlines(scenario: Draw, rng: random.Random) -> Draw:
     return replace(shortened, buries=True)
 
 
+def shortest_deadlines(scenario: Draw, rng: random.Random) -> Draw:
+    """Like `short_deadlines`, for purges that must fit between a removal and a return."""
+    shortened = short_deadlines(scenario, rng)
+    timeout_ms = rng.choice((150, 300))
+    return configured(shortened, timeout_ms_max=timeout_ms, background_timeout_ms=timeout_ms // 2)
+
+
 def extreme_settings(scenario: Draw, rng: random.Random) -> Draw:
     """Set one to three settings to extreme values. Many partitions would make the run slow."""
     config = extreme(rng, scenario.config)

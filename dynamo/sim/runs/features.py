@@ -46,8 +46,8 @@ def _faults(*kinds: str, chance: float = 0.35, needs: str = "") -> Feature:
     return Feature((env.faults(*kinds),), evidence, chance, needs)
 
 
-def _site_departure(*verbs: str, seen: str, also: tuple[Change, ...] = ()) -> Feature:
-    return _feature(steps.site_departure(*verbs), *also, seen=seen, chance=0.35, needs="sites")
+def _site_departure(*verbs: str, seen: str) -> Feature:
+    return _feature(steps.site_departure(*verbs), seen=seen, chance=0.35, needs="sites")
 
 
 def _committed(*verbs: str) -> tuple[str, ...]:
@@ -126,7 +126,7 @@ SETTINGS = {
     "slow links": _feature(env.slow_links, chance=0.25),
 }
 # A return matters most if keys were deleted and purged during the absence.
-_PURGING = (env.short_deadlines, _INVALIDATING)
+_PURGING = (env.shortest_deadlines, _INVALIDATING)
 OPERATIONS = {
     "returning node": _feature(steps.departure("expel"), *_PURGING, seen=_committed("expel")),
     "join": _feature(steps.join, seen=_committed("join")),
@@ -141,7 +141,13 @@ OPERATIONS = {
         steps.setting("scatter-width", 0, 2, 3, 4, 4), seen=_committed("scatter-width")
     ),
     "site added": _feature(steps.add_site, seen="site added", chance=0.4, needs="sites"),
-    "returning site": _site_departure("expel-site", seen="committed: expel-site", also=_PURGING),
+    "returning site": _feature(
+        steps.site_departure("expel-site"),
+        *_PURGING,
+        seen="committed: expel-site",
+        chance=0.5,
+        needs="sites",
+    ),
     "site wiped": _site_departure("wipe", "rebuild", "rebuild", seen="site wiped"),
     "site destroyed": _site_departure("destroy", seen="committed: destroy"),
     "site retired": _site_departure("replicas", seen="site retired"),

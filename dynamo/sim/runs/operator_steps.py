@@ -10,7 +10,7 @@ import random
 from dataclasses import replace
 from itertools import count
 
-from dynamo.sim.admin.operators import Step
+from dynamo.sim.admin.operators import EXPELLED_MS, Step
 from dynamo.sim.runs.environment import SITES
 from dynamo.sim.runs.scenario import Change, Draw
 
@@ -137,10 +137,12 @@ def site_departure(*verbs: str) -> Change:
             scenario = replace(scenario, nodes=scenario.nodes + len(more))
             scenario = replace(scenario, sites=scenario.sites + more)
         # The first site founded the ring and leads the sweeps, so its loss is the hardest case.
-        step = _step(scenario, rng, verb, 0.4)._replace(site=rng.choice((kept[0], *kept)), weight=0)
+        step = _step(scenario, rng, verb, 0.4)._replace(
+            site=rng.choice((kept[0], kept[0], *kept)), weight=0
+        )
         if verb == "expel-site":
             step = step._replace(at_ms=rng.randrange(800, 1_500), weight=rng.choice((1, 20, 20)))
-            scenario = replace(scenario, load_ms=max(scenario.load_ms, RETURN_LOAD_MS))
+            scenario = replace(scenario, load_ms=max(scenario.load_ms, step.at_ms + EXPELLED_MS))
         return _with(scenario, step)
 
     return change

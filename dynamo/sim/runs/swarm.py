@@ -21,9 +21,12 @@ from dynamo.sim.runs.scenario import Draw
 
 LOAD_MS = 4_000
 NODES = (3, 4, 4, 5, 5, 6)
-# The share of seeds in which a whole group is off. Some checks need a stable or a healthy ring,
-# which so many independent choices would almost never produce.
-GROUPS_OFF = {"operations": (OPERATIONS, 0.25), "faults": (FAULTS, 0.15)}
+# Each seed scales the chances of these groups by one of the factors. Some checks need a stable or a
+# healthy ring, and purges need a quiet one, which so many choices would otherwise rarely produce.
+DENSITIES = {
+    "operations": (OPERATIONS, (0.0, 0.0, 0.4, 0.4, 0.4, 1.2, 1.2, 1.2)),
+    "faults": (FAULTS, (0.0, 0.3, 0.3, 1.2, 1.2, 1.2)),
+}
 
 
 def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, ...]:
@@ -33,8 +36,10 @@ def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, 
         return random.Random(f"{seed}/has/{name}").random()
 
     if chances is None:
-        off = [x for name, (xs, share) in GROUPS_OFF.items() if roll(name) < share for x in xs]
-        chances = {name: x.chance for name, x in FEATURES.items() if name not in off}
+        chances = {name: feature.chance for name, feature in FEATURES.items()}
+        for group, (names, factors) in DENSITIES.items():
+            factor = factors[int(roll(group) * len(factors))]
+            chances |= {name: FEATURES[name].chance * factor for name in names}
     chosen: list[str] = []
     for name, feature in FEATURES.items():
         if roll(name) < chances.get(name, 0) and feature.needs in ("", *chosen):
