@@ -1,13 +1,20 @@
 """Plain puts on a hot key keep their own options, and leave one value across a planned restart."""
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 import dynamo
 import dynamo.sim
+from dynamo.core.base import messages as m
 from dynamo.core.coordinator.failback import FAILBACK_MS
+from dynamo.core.coordinator.put_options import put_options
+from dynamo.embedded.pidfile import until
+
+PLAIN = m.RESERVE | m.PLAIN
 
 
 def test_a_put_with_sites_is_not_acknowledged_through_a_local_put():
@@ -25,11 +32,55 @@ def test_a_put_with_sites_is_not_acknowledged_through_a_local_put():
         assert ring.client(site="us")["status"] == "old"
 
 
+@pytest.mark.parametrize("option", [{"pw": "all"}, {"w": "all", "sloppy": False}], ids=str)
+def test_a_put_that_needs_every_replica_is_not_acknowledged_through_another(option):
+    def strict(kv):
+        with pytest.raises((dynamo.QuorumUnavailable, dynamo.QuorumTimeout)):
+            kv.put("k", "strict", **option)
+
+    with dynamo.sim.Ring(nodes=4, partitions=1) as ring:
+        ring.pause(ring.client().put("k", "old", w="all").acked_by[-1])
+        ring.run(*[strict, lambda kv: kv.put("k", "plain")] * 10)
+
+
 @pytest.mark.parametrize(
-    ("nodes", "restarts"), [(3, [0]), (3, [0, 0]), (3, [0, 1, 2]), (5, [0, 1])], ids=str
+    "change",
+    [{"w": 3}, {"pw": 2}, {"sites": 2}, {"flags": PLAIN | m.DURABLE}, {"flags": PLAIN | m.SLOPPY}],
+    ids=str,
 )
-def test_a_planned_restart_leaves_one_value(nodes, restarts):
-    with dynamo.sim.Ring(nodes=nodes, partitions=8, seed=3) as ring:
+def test_only_puts_with_equal_options_share_an_outcome(change):
+    usual = put_options(m.AUTO, PLAIN, 0, 0, 0)
+    other = replace(usual, **change)
+    assert other.is_satisfied_by(other)
+    assert not other.is_satisfied_by(usual)
+    assert not usual.is_satisfied_by(other)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_value_that_remains_has_its_own_ttl(seed):
+    def write(ttl, kv):
+        kv.put("k", ttl, ttl=ttl)
+
+    with dynamo.sim.Ring(nodes=3, partitions=1, seed=seed) as ring:
+        ttls = [None, 100, 10_000] * 4
+        ring.run(*(partial(write, ttl) for ttl in ttls[seed:]))
+        kv = ring.client()
+        assert kv.ttl("k") == (kv["k"] and pytest.approx(kv["k"], abs=10))
+
+
+@pytest.mark.parametrize(
+    ("layout", "restarts"),
+    [
+        ({"nodes": 3}, [0]),
+        ({"nodes": 3}, [0, 0]),
+        ({"nodes": 3}, [0, 1, 2]),
+        ({"nodes": 5}, [0, 1]),
+        ({"sites": {"eu": 3, "us": 3}}, [0]),
+    ],
+    ids=str,
+)
+def test_a_planned_restart_leaves_one_value(layout, restarts):
+    with dynamo.sim.Ring(**layout, partitions=8, seed=3) as ring:
         replicas, done = ring.client().put("k", "first", w="all").acked_by, []
 
         def write(number, kv):
@@ -65,3 +116,36 @@ def test_a_substitute_coordinates_again_if_the_restarted_primary_fails():
         assert ring.client(via=substitute).put("k", 5).acked_by[0] == substitute
         assert ring.now - began < FAILBACK_MS / 1000
         assert ring.client().read("k").siblings == [5]
+
+
+@pytest.mark.slow  # on a busy machine, a replica timeout can leave a sibling too
+@pytest.mark.net
+@pytest.mark.parametrize("engine", ["rocksdb", "sqlite"])
+def test_restarting_real_nodes_leaves_one_value(engine):
+    puts, done = [], []
+
+    def write(ring, number):
+        with ring.client(timeout=10) as kv:
+            while not done:
+                puts.append(kv.put("k", f"{number} {len(puts)}"))
+
+    def more_puts():
+        wanted = len(puts) + 300
+        assert until(lambda: len(puts) > wanted, 60)
+
+    with dynamo.local(nodes=3, partitions=8, engine=engine) as ring, ThreadPoolExecutor(6) as pool:
+        writers = [pool.submit(write, ring, number) for number in range(6)]
+        try:
+            for name in ring.nodes:
+                more_puts()
+                ring.stop(name)
+                more_puts()
+                ring.start(name)
+                ring.wait_converged(timeout=60)
+            more_puts()
+        finally:
+            done.append(True)
+        for writer in writers:
+            writer.result()
+        with ring.client() as kv:
+            assert len(kv.read("k", r="all").siblings) == 1

@@ -128,13 +128,13 @@ def run(
 ) -> int:
     """Run seeds until one violates an invariant.
 
-    With --profile swarm, each seed turns features, call options, operator actions and faults on or
-    off at random, and the summary counts the pairs of features that were exercised.
+    By default, each seed turns features, call options, operator actions and faults on or off at
+    random, and the summary counts the pairs of features that were exercised.
 
     The exit code is 0 on success. It is 1 if a seed violates an invariant, does not finish, or
     behaves differently in another process (every twentieth seed runs twice). It is also 1 if a run
-    of 500 seeds or more misses a legal pair of features (swarm), or reaches less than 95 % of the
-    expected rare states (default).
+    of 500 seeds or more misses a legal pair of features or, with --profile default, reaches less
+    than 95 % of the expected rare states.
     """
     from dynamo.sim.campaigns.rare_states import RARE_STATES
     from dynamo.sim.campaigns.totals import CampaignTotals

@@ -122,8 +122,11 @@ class AckChecker:
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         if not any(site in view for view in views) and world.census.forced(node):
             removed = world.hosts[node].node  # it has not heard that its whole site was removed
-            if removed is not None:
-                views = [self._needed(put, removed.table, removed.cluster.is_force_removed)]
+            if removed is not None:  # or it has heard so since it stored the put
+                gone = removed.cluster.sites.force_removed - {
+                    *world.network.in_site(site, world.hosts)
+                }
+                views = [{site: 1} | self._needed(put, removed.table, gone.__contains__)]
         sites = dict.fromkeys(at for view in views for at in view)
         return {at: min(view.get(at, 0) for view in views) for at in sites}
 
