@@ -298,9 +298,11 @@ class RowChecker(Checker):
         if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
             return True  # it may have been told that the key was deleted; checked at rest
         owners = host.node.table.writers(partition)  # in its own view, which may be outdated
-        return host.name not in owners and all(
-            holds(world, name, storage_key, mine) for name in owners
-        )
+        if host.name in owners:
+            return False
+        # The replicas may have purged the key since they confirmed it.
+        left = [x for x in mine if world.acks.purged_up_to(storage_key, x[0]) < x[1]]
+        return not left or all(holds(world, name, storage_key, left) for name in owners)
 
 
 def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:

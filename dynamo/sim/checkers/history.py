@@ -119,7 +119,7 @@ class Acknowledged(NamedTuple):
 class KeyHistory:
     """The writes of one key, and the subsets that checks often need."""
 
-    __slots__ = ("deleted", "perhaps", "strict", "strictly_past", "writes")
+    __slots__ = ("deleted", "expires", "perhaps", "strict", "strictly_past", "writes")
 
     def __init__(self) -> None:
         self.writes: list[Write] = []
@@ -127,6 +127,7 @@ class KeyHistory:
         # invisible, or soon will be, and an empty read may carry a context that covers one. Each
         # therefore excuses the absence of these writes.
         self.deleted: Seen = 0
+        self.expires = False  # its writes have a time to live that they do not state themselves
         self.perhaps: Seen = 0  # possibly replaced by puts whose coverage only their nodes know
         self.strict: Seen = 0  # acknowledged by W replicas
         self.strictly_past: Seen = 0  # covered by one of those
@@ -136,6 +137,8 @@ class KeyHistory:
         self.writes.append(write)
         if delete:
             self.deleted |= write.bit | write.past
+        elif self.expires:
+            self.note_mortal(write)
         return write
 
     def note_mortal(self, write: Write) -> None:

@@ -28,6 +28,7 @@ from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.conditions import STRICT
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
 from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient
+from dynamo.sim.failures.faults import CLOCKS
 
 TTL_BUCKET = b"timed"
 DEFAULT_TTL_MS, EXPLICIT_TTL_MS, SHORT_TTL_MS = 3_600_000, 600_000, 40
@@ -49,6 +50,9 @@ def _put(
     op.params = replace(op.params, flags=op.flags | flags, ttl_ms=ttl_ms)
     if ttl_ms == SHORT_TTL_MS:
         client.oracle.of(key).note_mortal(write)
+    elif key.startswith(ring.full_key(TTL_BUCKET, b"")) and not flags & m.NO_TTL:
+        client.oracle.of(key).note_mortal(write)  # a clock may jump by more than the TTL
+        client.oracle.of(key).expires = True
     yield [op]
     return client.on_written(op, write, strict)
 
@@ -67,7 +71,8 @@ def rewrite(client: SimClient) -> Lane:
     for stamp_ms, payload, *expiry in read.response.values if read.response else ():
         client.world.mark(f"rewritten key is {kind}")
         ttl_ms = expiry[0] - stamp_ms if expiry else 0
-        if not low_ms <= ttl_ms <= high_ms:
+        has_jumped = any(client.world.marks.get(f"fault {x}") for x in CLOCKS)
+        if not low_ms <= ttl_ms <= high_ms and not (kind == "explicit" and has_jumped and expiry):
             text = f"{elements(payload)[0]} has a TTL of {ttl_ms} ms, but the key's was {kind}"
             client.oracle.accuse("I20", key, text)
 
