@@ -3,11 +3,16 @@
 from dataclasses import replace
 from itertools import combinations
 
-from dynamo.sim import draw
+import pytest
+
+from dynamo.sim import bugs, draw, run
+from dynamo.sim.bugs import combinations as combined_bugs
 from dynamo.sim.campaigns.jobs import Outcome
 from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.runs import regressions
 from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
+from dynamo.sim.runs.presets import Preset
+from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose
 
 
@@ -42,3 +47,27 @@ def test_file_of_an_earlier_release_keeps_the_checks_of_its_profile() -> None:
     saved = regressions.plain(replace(draw(1, "short"), profile="deletes"))
     del saved["buries"]
     assert regressions.from_plain(saved).buries
+
+
+@pytest.mark.parametrize(
+    "preset", [x for x in PROFILES.values() if isinstance(x, Preset)], ids=lambda x: x.name
+)
+def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
+    listed = {*preset.always, *preset.often, *preset.sometimes}
+    assert listed <= set(FEATURES)
+    for seed in range(20):
+        assert set(preset.always) <= set(preset(seed).features) <= listed
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(12))
+def test_swarm_seed_violates_no_invariant(seed: int) -> None:
+    report = run(draw(seed, "swarm"), tracing=False)
+    assert not report.violations, report.story()
+
+
+@pytest.mark.slow  # `test_bugs` runs the same bugs in tailored scenarios
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("bug", combined_bugs.bug.entries, ids=lambda bug: bug.name)
+def test_plain_swarm_seeds_find_a_bug_that_needs_two_features(bug: bugs.InjectedBug) -> None:
+    assert bugs.search(bug) is not None

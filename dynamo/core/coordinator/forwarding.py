@@ -12,7 +12,6 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.messages import (
     NOT_A_MEMBER,
@@ -23,7 +22,6 @@ from dynamo.core.base.messages import (
     Malformed,
 )
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
@@ -65,14 +63,10 @@ class ForwardOperation(Operation):
 
     def __init__(
         self,
-        config: Config,
-        routing: Routing,
-        operations: Operations,
-        replies: Replies,
-        turn: Turn,
-        stats: dict[str, int],
+        forwarding: Forwarding,
         client: Client,
         request: m.Put | m.Get,
+        *,
         storage_key: bytes,
         deadline_ms: int,
         ownership: Ownership,
@@ -80,12 +74,13 @@ class ForwardOperation(Operation):
     ) -> None:
         super().__init__(client, request.req, request.key, storage_key, ownership, deadline_ms)
         self.size = len(request.value) if isinstance(request, m.Put) else 0
-        self._config = config
+        routing = forwarding.routing
+        self._config = forwarding.config
         self._detector = routing.detector
-        self._operations = operations
-        self._replies = replies
-        self._turn = turn
-        self._stats = stats
+        self._operations = forwarding.operations
+        self._replies = forwarding.replies
+        self._turn = forwarding.turn
+        self._stats = forwarding.stats
         self._me = routing.me
         self._table = routing.table
         self._request = request
@@ -125,12 +120,21 @@ class ForwardOperation(Operation):
     def _is_up(self, name: str) -> bool:
         return self._detector.state(name) is UP
 
+    def _has_no_fallback(self) -> bool:
+        """Whether this node would have to reject the put, so that only waiting can help."""
+        request = self._request
+        if not isinstance(request, m.Put) or self._me in self._table.writers(self.partition):
+            return False
+        return not request.flags & m.SLOPPY or request.pw != 0
+
     def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
         if now_ms < self._wait_until_ms:
             return self._wait_until_ms
         if self._at_most_once and self.waiting:
             return self.deadline_ms
+        if not self._untried and self._has_no_fallback() and any(map(self._is_up, self.waiting)):
+            return min(now_ms + self._config.replica_timeout_ms, self.deadline_ms)
         request = replace(self._request, timeout_ms=self._operations.remaining_ms(self))
         attempt = 0
         if isinstance(request, m.Put):
@@ -212,11 +216,9 @@ class ForwardOperation(Operation):
                 self.client_req,
                 TIMED_OUT,
                 "no replica responded to the forwarded request",
-                1,
-                0,
-                [],
-                list(self.waiting),
-                self.is_put,
+                required=1,
+                silent=list(self.waiting),
+                maybe_applied=self.is_put,
             )
 
 
@@ -224,12 +226,12 @@ class Forwarding:
     """Forwards requests and relays their responses."""
 
     def __init__(self, context: NodeContext) -> None:
-        self._config = context.config
-        self._turn = context.turn
-        self._stats = context.stats
-        self._routing = context.component(Routing)
-        self._operations = context.component(Operations)
-        self._replies = context.component(Replies)
+        self.config = context.config
+        self.turn = context.turn
+        self.stats = context.stats
+        self.routing = context.component(Routing)
+        self.operations = context.component(Operations)
+        self.replies = context.component(Replies)
 
     def forward(
         self,
@@ -242,23 +244,18 @@ class Forwarding:
     ) -> None:
         """Forward a request. If no replica responds, call `fallback` with the attempt count."""
         op = ForwardOperation(
-            self._config,
-            self._routing,
-            self._operations,
-            self._replies,
-            self._turn,
-            self._stats,
+            self,
             client,
             request,
-            storage_key,
-            deadline_ms,
-            ownership,
-            fallback,
+            storage_key=storage_key,
+            deadline_ms=deadline_ms,
+            ownership=ownership,
+            fallback=fallback,
         )
-        op.on_timeout(self._turn.now_ms)
+        op.on_timeout(self.turn.now_ms)
 
     def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
-        op = self._operations.pending.get(message.req)
+        op = self.operations.pending.get(message.req)
         if not isinstance(op, ForwardOperation) or sender not in op.waiting:
             return
         response = unpack(message.answer, TO_CLIENT)
@@ -266,7 +263,7 @@ class Forwarding:
             raise Malformed("forwarded response has the wrong request number")
         op.record_response(sender)
         if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
-            self._stats["forwarded_to_a_closed_node"] += 1
+            self.stats["forwarded_to_a_closed_node"] += 1
             if not op.waiting:
                 op.try_next()
             return
@@ -283,5 +280,5 @@ class Forwarding:
                 op.client_req, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
             )
         op.done = True
-        self._replies.reply(op.client, response)
-        self._operations.close(op)
+        self.replies.reply(op.client, response)
+        self.operations.close(op)

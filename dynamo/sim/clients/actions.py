@@ -51,6 +51,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
+from dynamo.sim.checkers.availability import has_tiny_tables
 from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
 from dynamo.sim.clients.deleting import empty, invalidate
@@ -137,7 +138,7 @@ def storm(client: SimClient) -> Lane:
 def _are_ordered(client: SimClient) -> bool:
     """Whether all overwrites go to one coordinator, and none abandons its reservation."""
     habits = [x.habit for x in client.world.clients.values() if isinstance(x, SimClient)]
-    return not any(
+    return not has_tiny_tables(client.world.config) and not any(
         x.wandering or x.pinned or x.via or x.hasty or x.weights.get("quit")
         for x in habits
         if x.weights.get("storm")

@@ -98,7 +98,9 @@ def empty(client: SimClient) -> Lane:
     second = yield from add_element(client, key)
     hosts = client.world.hosts
     holders = client.world.acks.holders(second, hosts)
-    removal = Write(key, client.new_uid(), 0, 0, True, True, client.world.now_ms)
+    removal = Write(
+        key, client.new_uid(), bit=0, past=0, opaque=True, delete=True, now_ms=client.world.now_ms
+    )
     crdts.crdt_checker(client.world).note(key, crdts.RecordedUpdate(removal, -1, first.uid))
     if not (yield from _delete(client, calls, key, ops)) or second.attempts > 1:
         return

@@ -152,7 +152,11 @@ class WatchClient(Caller):
             return  # a delivered write may have been lost with its only disk
         history = oracle.of(key)
         restored = [x for x in history.of(last.seen) if x.uid in uids and x.uid not in last.uids]
-        for verb, writes in (("restores", restored), ("lacks", history.uncovered(last.seen, seen))):
+        # A write may also have been delivered by a node that was then removed with its only copy.
+        members = [name for name in self.world.hosts if self.world.census.inside(name)]
+        lacking = history.uncovered(last.seen, seen)
+        lacking = [write for write in lacking if self.world.acks.holders(write, members)]
+        for verb, writes in (("restores", restored), ("lacks", lacking)):
             for write in writes:
                 if write.attempts < 2 and not write.anew:  # otherwise it may have two dots
                     oracle.accuse("I19", key, f"{what} {verb} {write}: {last.uids}, then {uids}")

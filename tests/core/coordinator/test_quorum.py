@@ -172,6 +172,17 @@ def test_forward_to_an_unresponsive_replica_is_retried_on_the_next():
     assert any(isinstance(msg, m.AskId) for _, _, msg in hand.sent)
 
 
+@pytest.mark.parametrize("options", [{"flags": 0}, {"pw": 1}], ids=str)
+def test_forwarded_put_that_cannot_use_a_fallback_waits_for_a_slow_replica(options):
+    hand = ManualRing(nodes=3, n=1)
+    spare = next(name for name in hand.names if name not in hand.owners())
+    hand.hold = lambda src, dst, message: isinstance(message, m.Forwarded)
+    assert hand.put(spare, "v1", ms=3 * hand.config.replica_timeout_ms, **options) is None
+    hand.release()
+    hand.run()
+    assert isinstance(hand.answer(), m.PutOk)
+
+
 def test_read_is_hedged_before_a_short_deadline():
     """I13 regression: the hedge delay, which follows p99, ran past the deadline."""
     hand = ManualRing(hedge_ms_max=200)
