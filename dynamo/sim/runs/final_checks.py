@@ -85,6 +85,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     _drain(world)
     _inspect(world, keys)
     _check_clocks(world)
+    _drain(world)  # a purge may have started another sync
     for each in world.judges:
         each.at_rest()
     run_admin_checks(world, INSPECT_MS)
