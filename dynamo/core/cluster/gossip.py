@@ -21,7 +21,8 @@ trip. Every node also does this at startup, to learn the latest boot that its pe
 
 Validation: frames carry the cluster tag, every gossip message carries the ring settings (the field
 `promise`, see `fixed_settings`), and items are checked individually (G3). From a node that has left
-or was removed, only the address is accepted, so that it can be notified.
+or was removed, only the address is accepted, so that it can be notified, and what it holds about
+the receiver.
 
 Steps of ITEMS
     NEWS   unsolicited, or not to be continued
@@ -401,7 +402,7 @@ class Gossip:
             return True
         # After a network partition, two nodes may each consider the other gone. Notify both.
         mine = "w/" + self._cluster.name
-        allowed = [x for x in items if x[0] == "n/" + sender]
+        allowed = [x for x in items if x[0] in ("n/" + sender, "n/" + self._cluster.name)]
         for desired in [_read("w", item) for key, item in items if key == mine]:
             if desired is not None and desired.status >= LEFT:
                 allowed.append([mine, desired])
@@ -457,17 +458,20 @@ class Gossip:
         """Notify a node that restarted at a new address with a lower incarnation.
 
         Its record is ignored, so responses go to its old address. It must receive the stored record
-        at the new address in order to refute it (G4).
+        at the new address in order to refute it (G4). A departed node checks every record, because
+        the members would never learn a newer one from it.
         """
-        key = "n/" + sender
-        held = self._cluster.item(key)
-        for claimed in [_read("n", item) for name, item in items if name == key]:
+        is_departed = self._cluster.has_departed(self._cluster.name)
+        for key, item in items:
+            if key != "n/" + sender and not (is_departed and str(key).startswith("n/")):
+                continue
+            held, claimed = self._cluster.item(key), _read("n", item)
             if held is None or claimed is None or claimed.incarnation > held.incarnation:
                 continue
             if (claimed.host, claimed.peer_port) != (held.host, held.peer_port):
-                address = f"@{claimed.host}:{claimed.peer_port}"
-                self._send_items(address, NEWS, [[key, held]], [])
-                return
+                self._send_items(f"@{claimed.host}:{claimed.peer_port}", NEWS, [[key, held]], [])
+                if not is_departed:
+                    return
 
     def notify_departed(self, sender: str) -> None:
         """Notify a node that it is out of the ring: at first contact, then once per round."""

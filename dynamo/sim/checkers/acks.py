@@ -120,7 +120,8 @@ class AckChecker:
         views = [before, self._needed(put, world.table)]
         nodes = [world.hosts[name].node for name in acked if name in world.hosts]
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
-        if not any(site in view for view in views) and world.census.forced(node):
+        is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
+        if is_removed and not any(site in view for view in views):
             removed = world.hosts[node].node  # it has not heard that its whole site was removed
             if removed is not None:  # or it has heard so since it stored the put
                 gone = removed.cluster.sites.force_removed - {
