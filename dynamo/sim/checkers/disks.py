@@ -306,8 +306,10 @@ class RowChecker(Checker):
 
 
 def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
-    """Return whether a disk covers a clock. One still recovering from a loss is assumed to."""
+    """Return whether a disk covers a clock. One with a clone or a recent loss is assumed to."""
     host, partition = world.hosts[name], partition_of_storage_key(storage_key)
+    if world.clones.serve(name):
+        return True
     if host.lost_ms >= 0 and (not is_synced(host, partition) or host.disk.still_rotten()):
         return True
     return _has_all(host, storage_key, clock)

@@ -79,11 +79,12 @@ class LagChecker(Checker):
         return bool(replicas) and len(holders) < quorum(len(replicas))
 
     def _is_outside(self, ack: Acknowledged) -> bool:
-        """Whether the members of a write's site cannot know it: a clone or removed node has it."""
+        """Whether a write was only on a clone, a removed node or a disk that has lost it."""
         world = self.world
         names = world.network.in_site(ack.site, world.hosts)
         members = [x for x in names if world.census.status(x) != REMOVED]
         is_outside = ack.node not in members or world.clones.serve(ack.node)
+        is_outside |= world.hosts[ack.node].lost_ms >= ack.write.begun_ms
         return is_outside and not world.acks.holders(ack.write, members)
 
     def _too_high(self) -> list[str]:
