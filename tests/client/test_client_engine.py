@@ -21,7 +21,7 @@ from dynamo.client.protocol.budget import RETRIES
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import NodeState, Op
-from dynamo.client.protocol.params import GetParams, PutParams
+from dynamo.client.protocol.params import GetParams, PutParams, RingParams
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
@@ -406,6 +406,21 @@ def test_response_from_the_wrong_node_is_ignored() -> None:
     (_, message) = harness.sent()[0]
     harness.answer(A2, m.GetOk(message.req, b"", [], ["n2"]))
     assert harness.ended() == []
+
+
+@pytest.mark.parametrize("lacking", [{"members": []}, {"owners": b"\x00"}], ids=str)
+def test_ring_from_a_node_that_is_still_waiting_for_it_is_requested_again(lacking: Any) -> None:
+    """A scan could not use it, and a session would conclude that no node has a version."""
+    harness = EngineHarness()
+    op = Op(m.Ring, b"", harness.now + 900, RingParams())
+    harness.session.submit(harness.now, op)
+    (first, message) = harness.sent()[0]
+    harness.answer(first, replace(ring_is(message.req, MEMBERS), **lacking))
+    harness.wait(50)
+    assert not op.done
+    (second, message) = next(x for x in harness.sent() if x[0] != first)
+    harness.answer(second, ring_is(message.req, MEMBERS))
+    assert len(op.response.members) == len(MEMBERS)
 
 
 def test_response_of_the_wrong_type_causes_a_retry_elsewhere() -> None:

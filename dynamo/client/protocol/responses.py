@@ -9,7 +9,7 @@ from typing import Any
 
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import RESPONSES, NodeState, Op
+from dynamo.client.protocol.op import RESPONSES, NodeState, Op, Relayable
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outage import Outage
@@ -18,6 +18,7 @@ from dynamo.client.protocol.retries import Retries
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.ring_updates import RingUpdates
 from dynamo.client.protocol.router import RequestRouter
+from dynamo.client.protocol.routing import is_incomplete
 from dynamo.client.protocol.waits import Waits
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
@@ -73,7 +74,10 @@ class ResponseHandler:
             if op.kind is m.Wait:
                 self._waits.on_response(now_ms, op, message)
                 continue
-            if type(message) is m.Failed:
+            if type(message) is m.RingIs and type(op) is not Relayable and is_incomplete(message):
+                text = f"{node.name} has not received its ring yet"
+                self._retries.on_failed(now_ms, op, node, m.Failed(message.req, m.NOT_READY, text))
+            elif type(message) is m.Failed:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)
                     if item.flags:

@@ -175,6 +175,14 @@ def _renamed(
     return [shared[partition] for partition in owners]
 
 
+def is_incomplete(ring: m.RingIs) -> bool:
+    """Whether a RING response is from a node that has not received its whole ring yet."""
+    owners, at = ring.owners, 0
+    while at < len(owners) and owners[at]:
+        at += 1 + 2 * owners[at]
+    return not ring.members or at < len(owners)
+
+
 def _unpack(
     owners: bytes, partitions: int, nodes: tuple[NodeState, ...]
 ) -> list[tuple[NodeState, ...]]:
