@@ -42,7 +42,8 @@ def invalidate(client: SimClient) -> Lane:
 def _invalidate(client: SimClient, first: Write) -> Lane:
     world, key, ops = client.world, first.key, list[Op]()
     replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
-    is_replicated = len(world.acks.holders(first, replicas)) == len(replicas)
+    # A value that has expired needs no delete.
+    is_replicated = not first.mortal and len(world.acks.holders(first, replicas)) == len(replicas)
     calls = SimulatedBucket(client).calls
     if client.rng.random() < 0.3:  # a read that only fallback nodes serve returns just this value
         yield from client.put(key, BLANK, m.BLIND)

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import Op, QueueTicket
+from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -265,7 +265,8 @@ class SimClient(Caller):
         self.pace.begun += op.batch_entry is None
         op.pin = op.pin or self.habit.via  # where the engine sends it, for the checkers
         number = (self.name, self._serial)
-        oracle.begin(number, op, op.deadline_ms)
+        # A pause that is already over still takes one turn.
+        oracle.begin(number, op, max(op.deadline_ms, now_ms + (op.kind is PAUSE)))
         if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
             is_isolated = self.home in oracle.isolated_sites
             write.scope = UNSENT if is_isolated else self.scope(op.params.sites)
