@@ -177,7 +177,10 @@ def sent_before_the_commit(patcher: Patcher) -> None:
         return real(self, *given)
 
     def commit(self: Node) -> Any:
-        return self._take(self.replies.ahead) + self._take(self._outbox)
+        outbox = self.replies.ahead + self._outbox
+        self.replies.ahead.clear()
+        self._outbox.clear()
+        return outbox
 
     patcher.set(Node, "prepare", prepare)
     patcher.set(Node, "commit", commit)
