@@ -82,7 +82,12 @@ def conditional_calls_degrade(patcher: Patcher) -> None:
     patcher.set(CallContext, "conditional_availability", inherited)
 
 
-@bug("I13: `modify` with a default needs no replica", "I13", trigger=isolated(1_500, amend=1))
+@bug(
+    "I13: `modify` with a default needs no replica",
+    "I13",
+    trigger=isolated(1_500, amend=1),
+    rare=True,
+)
 def modify_needs_a_replica(patcher: Patcher) -> None:
     """`modify` with a default fails if only fallback nodes are reachable."""
     patcher.set(CallContext, "read_before_write", lambda self, op: response_of(op))
@@ -95,7 +100,7 @@ def degraded_write_not_reported(patcher: Patcher) -> None:
     patcher.set(PutOperation, "has_quorum", property(lambda op: op.may_degrade or real(op)))
 
 
-@bug("C6, D4: a put never replaces a later write", "I23", trigger=contended(auto=1))
+@bug("C6, D4: a put never replaces a later write", "I23", trigger=contended(auto=1), profile="hot")
 def reservation_number_ignored(patcher: Patcher) -> None:
     """A put overwrites waiting puts that began after its last round was sent."""
     real = Reservations.take_overwritten
@@ -107,7 +112,12 @@ def reservation_number_ignored(patcher: Patcher) -> None:
     patcher.set(Reservations, "take_overwritten", take_overwritten)
 
 
-@bug("C6: read-modify-write conflicts are kept", "I23", trigger=contended(auto=3, amend=1))
+@bug(
+    "C6: read-modify-write conflicts are kept",
+    "I23",
+    trigger=contended(auto=3, amend=1),
+    profile="hot",
+)
 def read_modify_write_overwritten(patcher: Patcher) -> None:
     """The write of a `modify` waits for a reservation, and counts as overwritten."""
     real = Writes._store_locally
@@ -121,7 +131,7 @@ def read_modify_write_overwritten(patcher: Patcher) -> None:
     patcher.set(Writes, "_store_locally", store_locally)
 
 
-@bug("T5: a logout wins", "I24", trigger=contended(session=1))
+@bug("T5: a logout wins", "I24", trigger=contended(session=1), profile="hot")
 def edit_supersedes_a_revocation(patcher: Patcher) -> None:
     """A coordinator merges a session's fields although the session has been revoked."""
     real = web_session.merge

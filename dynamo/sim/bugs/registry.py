@@ -122,6 +122,7 @@ class BugRegistry:
         twice: bool = False,
         trigger: Trigger = DEFAULT_TRIGGER,
         rare: bool = False,
+        profile: str = "",
     ) -> Callable[[Patch], Patch]:
         def register(patch: Patch) -> Patch:
             name = patch.__name__.replace("_", "-")
@@ -136,7 +137,7 @@ class BugRegistry:
                     twice,
                     trigger,
                     rare,
-                    self._profile,
+                    profile or self._profile,
                 )
             )
             return patch

@@ -94,6 +94,8 @@ class AckChecker:
             return
         world = self._world
         node = world.clones.names.get(node, node)
+        if world.network.site_of(node) in world.oracle.isolated_sites and message.acked:
+            node = message.acked[0]  # once it knows of the removal, it forwards to another site
         site = world.network.site_of(node)
         write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]

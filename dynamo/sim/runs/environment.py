@@ -98,6 +98,12 @@ def shortest_deadlines(scenario: Draw, rng: random.Random) -> Draw:
     return configured(shortened, timeout_ms_max=timeout_ms, background_timeout_ms=timeout_ms // 2)
 
 
+def quick_failure_detection(scenario: Draw, rng: random.Random) -> Draw:
+    """Detect failures well within a network partition, so that availability is checked (I13)."""
+    timeout_ms = rng.choice((20, 50))
+    return configured(scenario, probe_ms=100, suspicion_ms=200, replica_timeout_ms=timeout_ms)
+
+
 def extreme_settings(scenario: Draw, rng: random.Random) -> Draw:
     """Set one to three settings to extreme values. Many partitions would make the run slow."""
     config = extreme(rng, scenario.config)
@@ -150,7 +156,13 @@ def clock_drift(scenario: Draw, rng: random.Random) -> Draw:
 def forced_branches(scenario: Draw, rng: random.Random) -> Draw:
     points = force.POINTS | force.OF_TREES | (force.OF_PURGES if scenario.buries else {})
     forced = dict(force.draw_chances(rng, points)) | dict(rng.choice(((), LAGGING)))
-    return replace(scenario, forced=tuple(forced.items()))
+    return replace(scenario, forced=tuple((forced | dict(scenario.forced)).items()))
+
+
+def lagging_replicas(scenario: Draw, rng: random.Random) -> Draw:
+    """In half of the seeds, let writes miss replicas that are then repaired late."""
+    lagging = configured(scenario, replica_timeout_ms=400, exchange_ms=1_500)
+    return rng.choice((scenario, replace(lagging, forced=LAGGING)))
 
 
 def broken_hosts(scenario: Draw, rng: random.Random) -> Draw:

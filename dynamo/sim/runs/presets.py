@@ -16,9 +16,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from dynamo.sim.hardware.network import NetworkConditions
+from dynamo.sim.runs.environment import lagging_replicas, option, quick_failure_detection
 from dynamo.sim.runs.features import ACTIONS, CALL_OPTIONS, FAULTS, FEATURES, OPERATIONS
-from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.scenario import Change, Draw
 from dynamo.sim.runs.swarm import NODES, choose, generate
+from dynamo.sim.runs.workloads import dedicated_clients
 
 OFTEN = 0.7
 
@@ -27,7 +30,8 @@ OFTEN = 0.7
 class Preset:
     """Features that are `always` on, `often` on, or `sometimes` on as in swarm seeds.
 
-    All others are off. `nodes` lists the possible sizes of the initial ring.
+    All others are off. `nodes` lists the possible sizes of the initial ring, and `changes` add to
+    every scenario, usually more load.
     """
 
     name: str
@@ -35,12 +39,13 @@ class Preset:
     often: Iterable[str] = ()
     sometimes: Iterable[str] = ()
     nodes: tuple[int, ...] = NODES
+    changes: tuple[Change, ...] = ()
 
     def __call__(self, seed: int) -> Draw:
         """Return the scenario of a seed."""
         chances = {name: FEATURES[name].chance for name in self.sometimes}
         chances |= dict.fromkeys(self.often, OFTEN) | dict.fromkeys(self.always, 1.0)
-        return generate(seed, choose(seed, chances), self.name, self.nodes)
+        return generate(seed, choose(seed, chances), self.name, self.nodes, self.changes)
 
 
 _LOSSLESS_FAULTS = ("crashes", "pauses", "network partitions", "unreliable network")
@@ -51,8 +56,9 @@ conditions = Preset("conditions", ("conditions", "delete_all"), _LOSSLESS_FAULTS
 groups = Preset(
     "groups",
     ("groups", "watches", "strict quorums"),
-    ("forced branches", "network partitions"),
+    (),
     ("scans", "purges", "per-call ttl", *_MEMBERSHIP, *FAULTS),
+    changes=(dedicated_clients(25, lanes=2, row=2, range=1), lagging_replicas),
 )
 expiry = Preset(
     "expiry",
@@ -63,15 +69,32 @@ expiry = Preset(
 clones = Preset("clones", ("clones",), (), (*_CLIENTS, *_LOSSLESS_FAULTS))
 available = Preset(
     "available",
-    ("always_available", "network partitions"),
-    ("isolated clients", "modify", "conditions", "last write wins", "edits", "hot keys"),
+    ("always_available",),
+    (
+        "network partitions",
+        "isolated clients",
+        "modify",
+        "conditions",
+        "last write wins",
+        "edits",
+        "hot keys",
+    ),
     (*_CLIENTS, *_LOSSLESS_FAULTS, "disk loss", "join", "leave"),
+    changes=(
+        dedicated_clients(400, amend=1),
+        quick_failure_detection,
+        option(every_ms=(2_500,)),
+    ),
 )
 hot = Preset(
     "hot",
     ("hot keys", "plain puts", "edits"),
     ("modify", "conditions", "always_available"),
     ("per-call options", "chosen nodes", *_LOSSLESS_FAULTS),
+    changes=(
+        *[dedicated_clients(200, lanes=2, auto=3, amend=1, session=1)] * 4,
+        option(load_ms=(2_000,), weather=(NetworkConditions(), NetworkConditions(jitter_ms=15))),
+    ),
 )
 replicas = Preset(
     "replicas",

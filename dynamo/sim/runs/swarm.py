@@ -9,7 +9,7 @@ Source: Groce and others, "Swarm Testing" (ISSTA 2012).
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from dynamo.core.base.config import Config
@@ -17,7 +17,7 @@ from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import workloads
 from dynamo.sim.runs.environment import with_feasible_deadlines
 from dynamo.sim.runs.features import FAULTS, FEATURES, ILLEGAL, OPERATIONS, RING
-from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.scenario import Change, Draw
 
 LOAD_MS = 4_000
 NODES = (3, 4, 4, 5, 5, 6)
@@ -51,12 +51,22 @@ def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, 
 
 
 def generate(
-    seed: int, features: tuple[str, ...], profile: str, nodes: tuple[int, ...] = NODES
+    seed: int,
+    features: tuple[str, ...],
+    profile: str,
+    nodes: tuple[int, ...] = NODES,
+    changes: Sequence[Change] = (),
 ) -> Draw:
-    """Return the scenario of a seed with these features, and one of these numbers of nodes."""
+    """Return the scenario of a seed with these features, and one of these numbers of nodes.
+
+    `changes` apply to the ring and its first clients, before the remaining features.
+    """
     scenario = _plain(seed, random.Random(f"{seed}/ring"), nodes)
     scenario = _apply(scenario, [name for name in features if name in RING])
     scenario = workloads.clients(scenario, random.Random(f"{seed}/clients"))
+    rng = random.Random(f"{seed}/changes")
+    for change in changes:
+        scenario = change(scenario, rng)
     scenario = _apply(scenario, [name for name in features if name not in RING])
     scenario = with_feasible_deadlines(scenario)
     # Each class of fault keeps its own rate, up to a limit.
