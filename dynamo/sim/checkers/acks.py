@@ -124,12 +124,10 @@ class AckChecker:
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
         if is_removed and not any(site in view for view in views):
-            removed = world.hosts[node].node  # it has not heard that its whole site was removed
-            if removed is not None:  # or it has heard so since it stored the put
-                gone = removed.cluster.sites.force_removed - {
-                    *world.network.in_site(site, world.hosts)
-                }
-                views = [{site: 1} | self._needed(put, removed.table, gone.__contains__)]
+            removed = world.hosts[node].node  # it may not have heard that its site was removed
+            if removed is not None:
+                view = self._needed(put, removed.table, removed.cluster.is_force_removed)
+                views = [{site: 1} | view]
         sites = dict.fromkeys(at for view in views for at in view)
         return {at: min(view.get(at, 0) for view in views) for at in sites}
 

@@ -108,5 +108,5 @@ def empty(client: SimClient) -> Lane:
     coordinator = ops[1].response.acked[0]
     if coordinator in holders and hosts[coordinator].lost_ms < second.begun_ms:
         client.world.mark("changed set deleted")
-        writes = client.oracle.writes_of(key)[2:]
-        removal.status, removal.frail = OK, any(write.frail for write in writes)
+        last = client.oracle.writes_of(key)[-1]  # the write that removes what was read
+        crdts.crdt_checker(client.world).note(key, crdts.RecordedUpdate(last, -1, first.uid))
