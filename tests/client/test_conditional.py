@@ -217,7 +217,10 @@ def test_delete_all_is_paced_and_limited_to_its_prefix(kv: Any, clock: Any) -> N
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
 @pytest.mark.parametrize("context", [dynamo.AUTO, None])
-def test_a_write_after_the_scan_survives_delete_all(conflicts: str, context: Any) -> None:
+@pytest.mark.parametrize("value", ["new", "old"])
+def test_a_write_after_the_scan_survives_delete_all(
+    conflicts: str, context: Any, value: str
+) -> None:
     kv = FakeClient()
     kv.set_properties(conflicts=conflicts)
     kv.put_many({"a": "old", "b": "old"})
@@ -225,10 +228,10 @@ def test_a_write_after_the_scan_survives_delete_all(conflicts: str, context: Any
 
     def write(_: int) -> None:
         if pending:
-            other(kv).put(pending.pop(), "new", context=context)
+            other(kv).put(pending.pop(), value, context=context)
 
     assert kv.delete_all(rate=1, progress=write) == 1
-    assert [entry.siblings for entry in kv.scan()] == [["new"]]
+    assert [entry.siblings for entry in kv.scan()] == [[value]]
 
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])

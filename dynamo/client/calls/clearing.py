@@ -75,20 +75,24 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
     full, latest = scanned.full, scanned.response
     stamp_ms = max((value[m.VALUE_STAMP_MS] for value in latest.values), default=0)
     params = replace(calls.put_params(flags=m.DELETE), stamp_ms=stamp_ms)
+    payloads = [value[m.VALUE_PAYLOAD] for value in latest.values]
     maybe_applied = False
     for _ in range(ATTEMPTS):
         target = Target(full, params, calls.deadline_ms())
         old = [value in scanned.response.values for value in latest.values]
-        if not any(old):
+        # A retried put may have a second copy, with another timestamp, that hides the scanned one.
+        if not any(value[m.VALUE_PAYLOAD] in payloads for value in latest.values):
             return maybe_applied and not latest.values
         if all(old):
             op = yield from put_if_same(calls, target, b"", latest.context, None)
-        else:  # a new sibling has appeared, which the scan's context does not cover
+        else:  # there is another value, which the scan's context does not cover
             op = calls.put_op(full, target.until, params, scanned.response.context)
             yield op
         if isinstance(op.response, m.PutOk):
             calls.context_cache().wrote(full, own_context(op))
-            return not op.response.values
+            if any(old):
+                return not op.response.values
+            payloads, maybe_applied = [], True  # the next read shows whether it was such a copy
         maybe_applied |= op.maybe_applied
         if op.error is None:
             op = calls.get_op(full, calls.deadline_ms())
