@@ -63,6 +63,7 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
             if not lacks(peek(op.response.context)):
                 return AcceptedRead(op)
             check = _PurgeCheck(lacks, op, timeout_ms, max(check_until_ms, until_ms))
+            check.remote_timeout_ms = until_ms - began_ms if check_until_ms else 0
             if (yield from check.run(ask_all=params is all_owners)):
                 return AcceptedRead(check.read, purged=True)
             op, cause = check.last, check.obstacle or cause
@@ -88,6 +89,7 @@ class _PurgeCheck:
         self.read = read  # the latest read
         self.last = read  # the latest request
         self.obstacle = ""  # why a node cannot be asked, if that is permanent
+        self.remote_timeout_ms = 0  # a longer timeout per request, if there are other sites
         self._lacks = lacks
         self._missing = lacks(peek(read.response.context))
         self._timeout_ms = timeout_ms
@@ -135,6 +137,8 @@ class _PurgeCheck:
         ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), WHOLE_RING))
         if ring is None:
             return False
+        if len(ring.sites) > 1:
+            self._timeout_ms = max(self._timeout_ms, self.remote_timeout_ms)
         for name, *_ in ring.members:
             if not self._lacks(self._stored) and len(ring.sites) > 1:
                 break  # they are on their way, and asking the other nodes would take longer
