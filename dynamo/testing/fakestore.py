@@ -145,7 +145,7 @@ class FakeStore:
         visible = self._live(key, clock, wall_ms)
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
         try:
-            builder = self._maker(key, given, flags, payload, wall_ms)
+            builder = self._maker(request, given, wall_ms)
             kind = dvv.CRDT if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
             value = with_expiry(value, flags, clock, given, visible, default_ms)
@@ -198,17 +198,20 @@ class FakeStore:
         self._put_ids += 1
         return self._put_ids.to_bytes(16, "big")
 
-    def _maker(
-        self, key: bytes, given: dvv.Context, flags: int, payload: bytes, wall_ms: int
-    ) -> dvv.ValueBuilder | None:
+    def _maker(self, request: m.Put, given: dvv.Context, wall_ms: int) -> dvv.ValueBuilder | None:
         """Return the value builder for an update or a last-write-wins put, else None."""
+        key, flags, payload = request.key, request.flags, request.value
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
             if flags & m.EDIT:
                 default_ms = buckets.properties_of(self._properties, key).ttl_ms
                 return Edit(payload, given, CONFIG.value_bytes_max, show, default_ms)
             return CrdtUpdate(payload, given, CONFIG.value_bytes_max, show)
-        return last_write_wins.LastWritePut(given, first=True) if self._keeps_newest(key) else None
+        if not self._keeps_newest(key):
+            return None
+        if flags & m.DELETE and request.stamp_ms > 0:
+            return last_write_wins.BackdatedDelete(given, request.stamp_ms)
+        return last_write_wins.LastWritePut(given, first=True)
 
     def _keeps_newest(self, key: bytes) -> bool:
         return buckets.properties_of(self._properties, key).conflicts == NEWEST
