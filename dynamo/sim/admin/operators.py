@@ -373,6 +373,7 @@ class StepRunner:
         """Isolate these nodes and their clients for longer than the operators wait."""
         if not self._others_remain(step) or not all(map(self._limits.may_lose, step.names)):
             return False
+        self._limits.isolated.update(step.names)
         self._cut(step, EXPELLED_MS)
         return True
 
@@ -412,6 +413,7 @@ class StepRunner:
             return False
         names = tuple(world.network.in_site(step.site, world.hosts))
         world.oracle.isolated_sites.add(step.site)
+        self._limits.isolated.update(names)
         self._cut(step._replace(names=names), EXPELLED_MS)
         for number in range(1, step.weight):
             world.at(world.now_ms + EXPELLED_MS * number // step.weight, self._restart, names)

@@ -47,6 +47,7 @@ class LossLimits:
         self._lost: dict[str, None] = {}  # hosts that lost an unspecified set of rows
         self._rows: dict[bytes, dict[str, None]] = {}  # storage key -> hosts that lost its row
         self._lost_sites: dict[str, None] = {}
+        self.isolated: set[str] = set()  # hosts cut off for removal, whose copies do not count
 
     def may_lose(self, name: str) -> bool:
         """Return whether this disk may lose arbitrary data. If so, count it as lost."""
@@ -73,7 +74,8 @@ class LossLimits:
             return True
         if copies < 2 or world.clones.running:
             return False
-        return self._caught_up(name) and not only_copy(world.hosts, name, only)
+        hosts = {x: host for x, host in world.hosts.items() if x == name or x not in self.isolated}
+        return self._caught_up(name) and not only_copy(hosts, name, only)
 
     def _beside(self, name: str, names: Iterable[str]) -> list[str]:
         """Return those of `names` that are in a host's site."""
