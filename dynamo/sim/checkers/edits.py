@@ -48,6 +48,7 @@ class EditChecker(Checker):
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self.totals: Counter[bytes] = Counter()  # key -> the sum of its increments
+        self.unknown: list[int] = []  # increments in flight, or cancelled by their clients
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, storage_key), before in first.items():
@@ -60,9 +61,12 @@ class EditChecker(Checker):
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
+        totals = {self.totals[key]} if key in self.totals else set()
+        for delta in self.unknown if self.world.faultless else ():
+            totals |= {total + delta for total in totals}
         for node, values in answers if self.world.faultless and key in self.totals else ():
             numbers = [unpack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, x) for _, x, *_ in values]
-            if numbers != [self.totals[key]]:
+            if len(numbers) != 1 or numbers[0] not in totals:
                 self.oracle.accuse("I24", key, f"{node} reads {numbers}, not {self.totals[key]}")
 
 

@@ -62,10 +62,14 @@ def increment(client: SimClient) -> Lane:
     change = Increment(INTEGER_PREFIX, INTEGER_SUFFIX, client.rng.randrange(1, 1_000))
 
     def flow() -> Flow[None]:
+        checker = edit_checker(client.world)
+        checker.unknown.append(change.delta)
         try:
             yield from edit(calls, key, change)
-            edit_checker(client.world).totals[key] += change.delta
+            checker.unknown.remove(change.delta)
+            checker.totals[key] += change.delta
         except EditRejected:
+            checker.unknown.remove(change.delta)
             zero = pack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, 0) or b""
             params = calls.put_params(payload=zero, flags=m.IF_SAME)
             yield calls.put_op(key, calls.deadline_ms(), params, b"", m.AUTO)
