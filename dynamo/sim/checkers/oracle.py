@@ -54,14 +54,15 @@ Violations are reported under these ids, each checked in whole or in part:
   I18  whole    a range read is ordered, bounded and as complete as quorum reads, see `groups`
   I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
   I20  part     `modify` keeps a key's expiry or its absence, see `expiry`
-  I21  part     a session accepts the loss of a version exactly if it was purged, also with `via=`
+  I21  part     a session accepts the loss of a version if it was purged, and never while a member
+                has it, also with `via=`
   I22  whole    only default levels degrade, a degraded response says so, and only a synced replica
                 reports a missing key (`degraded`); conditional calls and a `modify` that would
                 discard values never degrade (`undegraded`)
   I23  whole    only a plain put counts as overwritten, by one that was sent after it began
                 (`acks`); without faults, hot plain puts take three requests and leave one value
   I24  part     an edit never drops or shortens a revocation marker; without faults, each cache
-                increment counts once (`edits`)
+                increment counts once, or at most once if it was cancelled (`edits`)
   I25  whole    a client with `site=` sends its requests only to nodes of that site (`caller`)
   I26  whole    a reported replication lag is never too low, and is small at rest (`lag`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
