@@ -187,6 +187,33 @@ def test_interrupted_close_can_be_repeated_and_wakes_waiting_threads() -> None:
         at_each_place(lambda: clients[-1].close(), before, after)
 
 
+def test_close_fails_a_call_that_was_suspended_while_it_held_the_lock(monkeypatch) -> None:
+    suspended, resumed = threading.Event(), threading.Event()
+
+    def answer(name: str, message: Message) -> Any:
+        is_slow = isinstance(message, m.Get) and message.key.endswith(b"slow")
+        return HOLD if is_slow else NotImplemented
+
+    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        usable(kv)
+        submit = kv._driver.engine.submit
+
+        def submit_slowly(*args):
+            submit(*args)
+            suspended.set()
+            resumed.wait(30)
+
+        monkeypatch.setattr(kv._driver.engine, "submit", submit_slowly)
+        neighbour = Neighbour(kv)
+        neighbour.start()
+        assert suspended.wait(30)
+        kv.close()
+        resumed.set()
+        [outcome] = neighbour.join()
+        assert isinstance(outcome, dynamo.ClientClosed)
+        assert kv._driver._wakeup_writer.fileno() < 0
+
+
 def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
