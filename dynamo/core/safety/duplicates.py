@@ -214,14 +214,18 @@ class DuplicateDetector:
             if address != claim.place:
                 self._outbox.append((address, claim))
         if known != claim.place and claim.rank <= ASKING:
-            self._report_address(claim.name, claim.place)
+            self._report_address(claim.name, claim.place, claim.ident)
 
-    def _report_address(self, name: str, receiver: str) -> None:
-        """Tell a process the address that the cluster state has for its name."""
+    def _report_address(self, name: str, receiver: str, ident: int | None = None) -> None:
+        """Tell a process the address that the cluster state has for its name.
+
+        `ident` identifies that process. If the recorded boot is another's, the number is raised
+        by one, so that a process whose boot number is equal also replaces it.
+        """
         record = self._cluster.records.get(name)
         if record is not None:
             boot = self._cluster.boots.get(name)
-            number = boot.number if boot is not None else 0
+            number = 0 if boot is None else boot.number + (ident not in (None, boot.ident))
             where = record.host, record.client_port, record.peer_port
             report = m.Claim(name, ADDRESS_REPORT, 0, 0, number, record.incarnation, *where)
             self._outbox.append((receiver, report))

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.items import REMOVED, DesiredStatus
+from dynamo.core.cluster.items import REMOVED, Boot, DesiredStatus
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
@@ -238,6 +238,23 @@ def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
     members = ring.nodes["n1"].cluster
     assert [members.member(name).peer_port for name in ("n4", "n5")] == [7004, 7005]
     assert set(ring.nodes["n4"].detector.states().values()) == {"up"}
+
+
+def test_node_replaces_a_stopped_clone_that_reached_the_same_boot_number():
+    ring = DuplicatesRing()
+    ring.run(100)
+    ring.isolate("n3")
+    original = ring.nodes["n3"]
+    original.rollback._set_number(1024)
+    original.cluster.raise_incarnation(9)
+    moved = original.cluster.records["n3"]._replace(incarnation=5, client_port=6050, peer_port=7050)
+    ring.nodes["n1"].cluster.merge_all([["n/n3", list(moved)], ["l/n3", list(Boot(1024, 7))]])
+    ring.run(300)
+    assert ring.nodes["n2"].cluster.member("n3").peer_port == 7050
+    ring.lose = ring.of_ghosts
+    ring.run(1_500)
+    assert ring.nodes["n2"].cluster.member("n3").peer_port == 7003
+    assert set(original.detector.states().values()) == {"up"}
 
 
 def test_returning_peer_does_not_revert_a_moved_nodes_address():
