@@ -27,7 +27,7 @@ of a network partition.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -324,19 +324,25 @@ class StepRunner:
         """Whether a removed node's partition has too few other replicas to move.
 
         Nodes that are lost but not yet removed, or unsynced, do not count as remaining replicas.
+        If two sites have too few, neither can sync from the other, so they wait for every replica.
         """
-        census, config, hosts = self._world.census, self._world.config, self._world.hosts
         network = self._world.network
-        for partition, ownership in enumerate(census.table.ownerships):
-            owners = network.in_site(network.site_of(name), ownership.current)
-            left = [
-                x for x in owners if census.status(x) != REMOVED and is_synced(hosts[x], partition)
+        for partition, ownership in enumerate(self._world.census.table.ownerships):
+            short = [
+                site
+                for site in dict.fromkeys(map(network.site_of, ownership.current))
+                if self._has_too_few(partition, network.in_site(site, ownership.current))
             ]
-            voters = [x for x in owners if not census.forced(x)]
-            sizes = move_quorum_size(config, len(owners)), sync_quorum_size(config, len(owners))
-            if name in owners and len(left) < min(len(voters), max(sizes)):
+            if name in ownership.current and (network.site_of(name) in short or len(short) > 1):
                 return True
         return False
+
+    def _has_too_few(self, partition: int, owners: Sequence[str]) -> bool:
+        census, config, hosts = self._world.census, self._world.config, self._world.hosts
+        left = [x for x in owners if census.status(x) != REMOVED and is_synced(hosts[x], partition)]
+        voters = [x for x in owners if not census.forced(x)]
+        sizes = move_quorum_size(config, len(owners)), sync_quorum_size(config, len(owners))
+        return len(left) < min(len(voters), max(sizes))
 
     def _add(self, names: tuple[str, ...], site: str) -> bool:
         for name in names:
