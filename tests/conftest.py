@@ -1,9 +1,11 @@
 """Test selection and process-wide setup.
 
-    python -m pytest                  the quick tests, in about nine minutes
+    python -m pytest                  the quick tests, in under five minutes
     python -m pytest --thorough       the tests marked `thorough`; `.ci/run` runs both sets
     python -m pytest tests/test_X.py  the quick and thorough tests of one file
     python -m pytest -m slow          long campaigns
+
+A run that names no files uses several processes, unless `-n` is given: `-n 0` runs it in one.
 
 The README's command installs the package before it runs the tests, and that copy is out of date
 after the next edit. The checkout therefore comes first on the import path, here and, through
@@ -12,9 +14,12 @@ PYTHONPATH, in child processes.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -22,6 +27,7 @@ import hypothesis
 import pytest
 
 ROOT = str(Path(__file__).resolve().parent.parent)
+WORKERS_MAX = 8  # each one may run several nodes
 
 if sys.path[0] != ROOT:
     sys.path.insert(0, ROOT)
@@ -48,6 +54,25 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("seeded")
 
+# Collection and the simulator allocate millions of objects. With the default threshold, the garbage
+# collector takes a large part of their time.
+gc.set_threshold(50_000)
+
+
+class _WithoutAssertionRewriting:
+    """Imports the package as an application does.
+
+    pytest otherwise rewrites every module of a distribution that has a plugin, which is slow.
+    """
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: object) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, path) if name.partition(".")[0] == "dynamo" else None
+
+
+if "dynamo" not in sys.modules:  # `tests.support.compiled` imports it first, with its own finders
+    sys.meta_path.insert(0, _WithoutAssertionRewriting)
+
 import dynamo  # noqa: E402
 
 # Blocked by its installed name in setup.cfg: a copy of `dynamo` would be imported before this file
@@ -63,14 +88,40 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dynamo.cli.common.nearby.PORTS", ())
 
 
+def names_no_files(config: pytest.Config) -> bool:
+    source = pytest.Config.ArgsSource
+    return config.args_source in (source.TESTPATHS, source.INVOCATION_DIR)
+
+
 def part(config: pytest.Config) -> str:
     """Which tests are asked for: "quick" ones, the "rest", or "all" that match."""
     if config.getoption("--thorough"):
         return "rest"
-    source = pytest.Config.ArgsSource
-    everything = config.args_source in (source.TESTPATHS, source.INVOCATION_DIR)
     chosen = config.getoption("keyword") or config.getoption("markexpr") != "not slow"
-    return "quick" if everything and not chosen else "all"
+    return "quick" if names_no_files(config) and not chosen else "all"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_cmdline_main(config: pytest.Config) -> None:
+    """Set the defaults of pytest-xdist, before that plugin reads them."""
+    option = config.option
+    if not config.pluginmanager.hasplugin("xdist") or hasattr(config, "workerinput"):
+        return
+    if option.numprocesses is None and (names_no_files(config) or option.seeds):
+        option.numprocesses = "auto"
+    if option.numprocesses and option.dist == "no":
+        option.dist = "worksteal"  # keeps the tests of a file together, so they share fixtures
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Use more processes than cores, because tests of real nodes often wait."""
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return min(cores + (2 if part(config) == "rest" else 1), WORKERS_MAX)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # later garbage collections skip the modules and the collected tests
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -143,14 +143,14 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
 
     `from package import name` counts as an import of package.name if that module exists.
     """
-    package = name if any(other.startswith(name + ".") for other in modules) else None
     for node in import_nodes(text):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = node.module or ""
             if node.level:
-                here = name.split(".") if package else name.split(".")[:-1]
+                is_package = any(other.startswith(name + ".") for other in modules)
+                here = name.split(".") if is_package else name.split(".")[:-1]
                 up = here[: len(here) - node.level + 1]
                 base = ".".join([*up, base]) if base else ".".join(up)
             for alias in node.names:

@@ -41,7 +41,8 @@ from dynamo.embedded.sharing import RingLease, members
 from dynamo.embedded.supervisor import Supervisor, log
 from dynamo.net.addresses import Address
 
-REQUEST_S = 5.0
+# A node that has just started on a slow or full disk may take several seconds to respond.
+REQUEST_S = 30.0
 START_TRIES = 5
 READY_S = 60.0
 # While a peer is down, some partitions cannot sync, so a node is ready once it serves.

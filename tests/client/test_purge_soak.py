@@ -114,7 +114,14 @@ def test_concurrent_writers_with_old_contexts_reuse_their_actors():
         assert actors[-1] == actors[0]
 
 
-@pytest.mark.parametrize("cycles", [500, pytest.param(10_000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "cycles",
+    [
+        500,
+        pytest.param(3_000, marks=pytest.mark.thorough),
+        pytest.param(10_000, marks=pytest.mark.slow),
+    ],
+)
 def test_rows_contexts_and_memory_stay_flat(cycles):
     early, late = soak(cycles // 10)
     assert late["actors"] == 1

@@ -45,6 +45,7 @@ def test_the_table_is_current():
 
 
 @pytest.mark.rocksdb
+@pytest.mark.thorough
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp_path):
     paths = [

@@ -7,18 +7,17 @@ import threading
 from contextlib import contextmanager
 
 import pytest
-from playwright.sync_api import expect
 
 import dynamo
 import dynamo.admin
 from dynamo.admin.connection import AdminConnection
 from tests.support import wheel
-from tests.support.browser import WAIT_MS, chromium, press, region
+from tests.support.browser import WAIT_MS, chromium, expect, press, region
 from tests.support.fake_sites import FakeSites
 from tests.support.large_ring import LargeRing, console_of
 from tests.support.serving import served
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
 MARKUP = "<script>window.ran = 1</script><img src=x onerror='window.ran = 1'>"
 # The demo's totals of pending hints: over the nodes, in the chart's legend and under "Health".
@@ -73,7 +72,6 @@ def assert_fits(page):
         assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-@pytest.mark.thorough
 def test_the_whole_demo_by_keyboard(page, installed):
     options = installed | {"env": installed["env"] | {"DYNAMO_KEY": "another-ring.key"}}
     with served("demo", "--web", "--records", "400", **options) as link:
@@ -134,7 +132,6 @@ def stalling(pid):
         thread.join()
 
 
-@pytest.mark.thorough
 def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page, ring):
     findings, connection = region(page, "Findings"), AdminConnection(ring.url, None)
     nodes = connection.nodes()
@@ -180,7 +177,6 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
     )
 
 
-@pytest.mark.thorough
 def test_markup_in_keys_and_values_is_text(page, ring):
     with ring.client(w="all") as kv:
         kv.bucket("shop").put(MARKUP, MARKUP)
@@ -202,7 +198,6 @@ def test_markup_in_keys_and_values_is_text(page, ring):
     expect(region(page, "Summary")).to_contain_text("never written")
 
 
-@pytest.mark.thorough
 def test_a_group_is_browsed_in_order_and_a_join_is_followed(page, installed):
     with (
         dynamo.local(nodes=3, transfer_bytes_per_s=30_000) as ring,
@@ -243,7 +238,6 @@ def test_a_group_is_browsed_in_order_and_a_join_is_followed(page, installed):
         expect(group.get_by_text("Change started: n4 joins")).to_be_visible()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["n{}", "dynamo-{}.dynamo.production.svc.cluster.local"])
 def test_fifty_nodes_fit_both_widths(page, name):
     with console_of(LargeRing(50, name)) as link:
@@ -279,7 +273,6 @@ def test_the_page_needs_the_token_once_and_loads_only_from_its_server(page):
     assert all(url.startswith(base) and token not in url for url in [page.url, *requests])
 
 
-@pytest.mark.thorough
 def test_sites_and_their_lag_are_shown(page):
     fake = FakeSites()
     fake.nodes["n4"].state = fake.nodes["n5"].state = "down"

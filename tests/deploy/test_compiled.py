@@ -10,6 +10,7 @@ import subprocess
 import sys
 import sysconfig
 import zipfile
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,7 @@ def compiled_modules() -> set[str]:
     return set(process.stdout.split())
 
 
+@cache
 def classes(path: Path) -> list[ast.ClassDef]:
     nodes = ast.walk(ast.parse(path.read_text("utf-8")))
     return [node for node in nodes if isinstance(node, ast.ClassDef)]
@@ -95,13 +97,11 @@ def test_no_class_outside_inherits_from_a_compiled_one() -> None:
     assert subclasses == []
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the compiled package, built as fast as it can be."""
+def build_wheel(work: Path) -> Path:
+    """Compile the package without optimization, and return the directory of the wheel."""
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if shutil.which("cc") is None or not header.exists():
         pytest.skip("no C compiler, or no headers of Python")
-    work = tmp_path_factory.mktemp("compiled")
     shutil.copytree(
         ROOT / "dynamo", work / "dynamo", ignore=shutil.ignore_patterns("__pycache__", "*.so")
     )
@@ -114,7 +114,14 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     )  # fmt: skip
     assert build.returncode == 0, build.stdout[-5_000:]
-    (wheel,) = (work / "wheels").iterdir()
+    return work / "wheels"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the compiled package: the wheel that `.ci/compiled` built, or a new one."""
+    work = tmp_path_factory.mktemp("compiled")
+    (wheel,) = Path(os.environ.get("COMPILED_DIR") or build_wheel(work / "source")).glob("*.whl")
     with zipfile.ZipFile(wheel) as packed:
         packed.extractall(work / "site")
     return work / "site"
@@ -124,7 +131,7 @@ def python(site: Path, *args: str, **more: str) -> str:
     """What Python prints where that package is installed; what it complains of, if it fails."""
     done = subprocess.run(
         [sys.executable, *args],
-        cwd=site.parent / "wheels", env=os.environ | {"PYTHONPATH": str(site)} | more,
+        cwd=site.parent, env=os.environ | {"PYTHONPATH": str(site)} | more,
         capture_output=True, text=True, timeout=100,
     )  # fmt: skip
     return done.stdout if done.returncode == 0 else done.stderr

@@ -3,19 +3,16 @@
     python -m pytest tests/sim/test_bugs.py    each bug in a scenario tailored to it
     dynamo sim zoo                             the same bugs under ordinary seeds
 
-No seeds are hard-coded, because any change to the core changes what a seed does. Instead, each bug
-has a scenario in which at least one seed in ten catches it. Most are caught by the first seed.
+No test depends on one seed, because any change to the core changes what a seed does. Instead, each
+bug has a scenario in which many seeds catch it. Most are caught by the first seed.
 """
 
 from __future__ import annotations
 
 import importlib
-import os
 import pkgutil
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
 from functools import cache
-from multiprocessing import get_context
 from types import ModuleType
 from typing import Any
 
@@ -31,15 +28,20 @@ from dynamo.sim.bugs import triggers
 from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.runs.profiles import PROFILES, short
 
-# A test may wait for a pool that is still working on earlier bugs.
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 TRIED_MAX = 100  # seeds; one in ten would do
 # Bugs that need many seeds: together they take a third as long as all the others.
 RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
 USUAL = [name for name in bugs.BUGS if name not in RARE]
-SOUGHT = (*USUAL, *RARE)
-EVERY_INVARIANT = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
+# Where to start the search, for bugs that the first seeds miss. An outdated entry only costs time.
+FIRST_SEED = {
+    "copy-from-one-owner-only": 6,
+    "dropped-before-proof": 7,
+    "forwarding-ignores-round-trip": 4,
+    "missing-version-reported-as-purged": 37,
+    "watch-accepts-stale-reads": 5,
+}
 
 
 # --- Every bug is caught --------------------------------------------------------------------------
@@ -51,36 +53,23 @@ def clean(trigger: triggers.Trigger, seed: int) -> bool:
     return not run(trigger(short(seed)), tracing=False, brief=True).violations
 
 
+@cache
 def seen(name: str) -> str:
     """Return the first invariant violated with this bug injected, or "" if it is not caught."""
     bug = bugs.BUGS[name]
-    for seed in range(TRIED_MAX):
+    first = FIRST_SEED.get(name, 0)
+    for seed in [*range(first, TRIED_MAX), *range(first)]:
         number, text = bugs.run_with_bug(bug, bug.tailored(seed))
         if bug.explains(number, text) and clean(bug.trigger, seed):
             return number
     return ""
 
 
-@pytest.fixture(scope="module")
-def sightings(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
-    """The result of `seen` for each selected bug, computed in parallel."""
-    calls = [getattr(item, "callspec", None) for item in request.session.items]
-    names = [call.params["name"] for call in calls if call and call.params.get("name") in SOUGHT]
-    if any(item.name == EVERY_INVARIANT for item in request.session.items):
-        names = [*dict.fromkeys([*names, *USUAL])]
-    # Spawn fresh interpreters: a fork would share this one's open files.
-    with ProcessPoolExecutor(os.cpu_count(), mp_context=get_context("spawn")) as pool:
-        yield {name: pool.submit(seen, name) for name in names}
-        pool.shutdown(cancel_futures=True)
-
-
 @pytest.mark.parametrize(
     "name", [*USUAL, *(pytest.param(name, marks=pytest.mark.slow) for name in RARE)]
 )
-def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(
-    name: str, sightings: dict[str, Future[str]]
-) -> None:
-    assert sightings[name].result(), f"not caught as expected in {TRIED_MAX} seeds"
+def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(name: str) -> None:
+    assert seen(name), f"not caught as expected in {TRIED_MAX} seeds"
 
 
 def test_partition_moves_complete_in_the_contested_scenario() -> None:
@@ -98,10 +87,13 @@ def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
         assert bug.invariants, bug.name
 
 
-def test_every_judged_invariant_is_the_first_to_catch_some_bug(
-    sightings: dict[str, Future[str]],
-) -> None:
-    assert {*INVARIANTS, "N0"} <= {sightings[name].result() for name in USUAL}
+def test_every_judged_invariant_is_the_first_to_catch_some_bug() -> None:
+    """A bug that lists only one invariant already shows this, in the first test of this file."""
+    listed = {name: bugs.BUGS[name].invariants for name in USUAL}
+    for number in [*INVARIANTS, "N0"]:
+        if (number,) not in listed.values():
+            ranked = sorted((x.index(number), name) for name, x in listed.items() if number in x)
+            assert any(seen(name) == number for _, name in ranked), number
 
 
 # --- Injected bugs are removed --------------------------------------------------------------------
@@ -121,10 +113,15 @@ def modules() -> Iterator[ModuleType]:
                 yield importlib.import_module(module_info.name)
 
 
+@cache
+def patchable_modules() -> list[ModuleType]:
+    return list(modules())
+
+
 def contents() -> dict[tuple[str, str], Any]:
     """Return every function, constant and class attribute that a bug could replace."""
     attributes: dict[tuple[str, str], Any] = {}
-    for module in modules():
+    for module in patchable_modules():
         for name, value in vars(module).items():
             if callable(value) or name.isupper():
                 attributes[module.__name__, name] = value

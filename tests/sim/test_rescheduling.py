@@ -83,7 +83,12 @@ def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.thorough)], ids=["few", "many"]
+    "seeds",
+    [
+        pytest.param(range(4), id="few"),
+        pytest.param(range(4, 20), id="more", marks=pytest.mark.thorough),
+        pytest.param(range(20, 60), id="many", marks=pytest.mark.slow),
+    ],
 )
 def test_generated_faults_leave_one_ring(seeds: range) -> None:
     assert {seed: violations for seed in seeds if (violations := run(seed))} == {}

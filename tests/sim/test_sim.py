@@ -4,8 +4,8 @@
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
     python -m pytest tests/sim/test_sim.py --seeds 500..700  a range
 
-Without these options, it runs 200 fixed seeds and 50 fresh ones derived from the date and the
-commit. A plain run of the whole suite includes only the first 20. Turn a failing seed into a
+Without these options, it runs 10 quick seeds, and 20 fresh ones derived from the date and the
+commit. The coverage test runs 50 more, or 200 with `-m slow`. Turn a failing seed into a
 regression test before fixing the bug.
 """
 
@@ -15,9 +15,9 @@ import os
 import random
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import replace
 from datetime import date
-from functools import cache
 from hashlib import blake2b
 from typing import Any
 
@@ -35,9 +35,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.sim import bugs
 from dynamo.sim.bugs.registry import Patcher
-from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.rare_states import RARE_STATES, missed
-from dynamo.sim.campaigns.worker_pool import SeedPool
 from dynamo.sim.checkers.convergence import only_copy
 from dynamo.sim.checkers.history import Violation
 from dynamo.sim.checkers.oracle import Oracle
@@ -50,8 +48,8 @@ from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import PROFILES, in_turn
 from dynamo.sim.runs.profiles import short as draw
 from dynamo.sim.runs.simulation import Draw, Report
-from tests.conftest import part
 from tests.support import ROOT
+from tests.support.repetitions import slow_after
 from tests.support.sim_config import CONFIG
 
 
@@ -60,21 +58,18 @@ def run(what: int | Draw) -> Report:
     return simulation.run(draw(what) if isinstance(what, int) else what)
 
 
-QUICK, FIXED, FRESH = 20, 200, 50
+QUICK, FRESH, SEEDS_MAX = 10, 20, 200
 FRESH_FROM = 1_000_000  # keeps fresh seeds apart from those that are run by hand
 LIMITS = ("pending_ops_max", "pending_bytes_max", "siblings_max", "timeout_ms_max")
-JOBS = min(4, os.cpu_count() or 1)
 
 
-@cache  # called again when the tests run, perhaps after midnight
-def fresh_seeds() -> range:
-    """Return seeds that depend on the date and the commit, so that runs try new scenarios."""
+def fresh_seed(index: int) -> int:
+    """Return a seed that depends on the date and the commit, so that runs try new scenarios."""
     commit = subprocess.run(
         ["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
     ).stdout
     name = f"{date.today()}/{commit.strip()}".encode()
-    start = FRESH_FROM + int.from_bytes(blake2b(name, digest_size=4).digest(), "big")
-    return range(start, start + FRESH)
+    return FRESH_FROM + int.from_bytes(blake2b(name, digest_size=4).digest(), "big") + index
 
 
 def seeds_of(config: pytest.Config) -> list[int]:
@@ -83,50 +78,50 @@ def seeds_of(config: pytest.Config) -> list[int]:
     if one is not None:
         return [one]
     if many is None:
-        seeds = [*range(FIXED), *fresh_seeds()]
-        return {"quick": seeds[:QUICK], "rest": seeds[QUICK:], "all": seeds}[part(config)]
+        return list(range(QUICK))
     first, dots, last = many.partition("..")
     return list(range(int(first), int(last) + 1)) if dots else list(range(int(first)))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "seed" in metafunc.fixturenames:
-        marks = [pytest.mark.thorough] if part(metafunc.config) == "rest" else []
-        seeds = seeds_of(metafunc.config)
-        metafunc.parametrize("seed", [pytest.param(seed, marks=marks) for seed in seeds])
+        metafunc.parametrize("seed", seeds_of(metafunc.config))
 
 
-@pytest.fixture(scope="module")
-def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
-    """Run all selected seeds in parallel processes and return their outcomes."""
-    jobs = [Job(seed, "short", digest=False) for seed in reversed(seeds_of(request.config))]
-    with SeedPool(JOBS) as pool:
-        finished = [each for each in pool.run(lambda: jobs.pop() if jobs else None) if each]
-    return {outcome.seed: outcome for outcome in finished}
+def clean_run(seed: int) -> Report:
+    """Run a seed, and fail with its timeline if it violates an invariant."""
+    report = simulation.run(draw(seed), tracing=False)
+    assert not report.violations, f"seed {seed}:\n{run(seed).story()}"
+    return report
 
 
-@pytest.mark.timeout(900)
-def test_seed_violates_no_invariant(seed: int, outcomes: dict[int, Outcome]) -> None:
-    outcome = outcomes[seed]
-    assert not outcome.failure, f"seed {seed}: {outcome.reason}\n{outcome.story}"
+def test_seed_violates_no_invariant(seed: int) -> None:
+    clean_run(seed)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("index", range(FRESH))
+def test_fresh_seed_violates_no_invariant(index: int) -> None:
+    clean_run(fresh_seed(index))
 
 
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
-def test_seeds_cover_every_fault_and_most_rare_states(
-    request: pytest.FixtureRequest, outcomes: dict[int, Outcome]
-) -> None:
-    """Coverage is measured over all seeds of the run together."""
-    if len(outcomes) < FIXED:
-        pytest.skip("coverage is checked only when all seeds are run")
-    marks: dict[str, int] = {}
-    for outcome in outcomes.values():
-        for what, count in outcome.marks.items():
-            marks[what] = marks.get(what, 0) + count
-    wanted = [f"fault {kind}" for kind in KINDS]
-    assert [what for what in wanted if not marks.get(what)] == []
-    # The rarest states need campaigns of thousands of seeds.
-    assert len(missed(marks)) <= len(RARE_STATES) // 10, missed(marks)
+@pytest.mark.parametrize("seeds_min", [50, pytest.param(SEEDS_MAX, marks=pytest.mark.slow)])
+def test_seeds_are_clean_and_cover_most_rare_states(seeds_min: int) -> None:
+    allowed = len(RARE_STATES) // 10  # the rarest states need campaigns of thousands of seeds
+    marks: Counter[str] = Counter()
+    for count in range(1, SEEDS_MAX + 1):
+        marks.update(clean_run(QUICK + count - 1).marks)
+        if count >= seeds_min and len(missed(marks)) <= allowed:
+            break
+    assert len(missed(marks)) <= allowed, missed(marks)
+
+
+def test_seeds_schedule_every_kind_of_fault() -> None:
+    """`test_sim_faults` checks that each kind is injected."""
+    faults = [fault for seed in range(SEEDS_MAX) for fault in simulation.faults_of(draw(seed))]
+    assert set(KINDS) - {fault.kind for fault in faults} == set()
 
 
 @pytest.mark.slow
@@ -147,7 +142,7 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", range(6))
+@pytest.mark.parametrize("number", slow_after(3, range(6)))
 def test_every_operation_succeeds_without_faults(number: int) -> None:
     """Without faults, message loss or tight limits, nothing times out or is rejected."""
     scenario = draw(number)
@@ -457,7 +452,7 @@ def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", range(6))
+@pytest.mark.parametrize("number", slow_after(3, range(6)))
 def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
     report = run(PROFILES["groups"](number))
     assert not report.violations, report.story()

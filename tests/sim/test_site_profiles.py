@@ -33,14 +33,17 @@ from dynamo.sim.runs.profiles import PROFILES, short
         ),
     ],
 )
+@pytest.mark.parametrize("seeds_min", [4, pytest.param(10, marks=pytest.mark.slow)])
 def test_seeds_are_clean_and_reach_the_states_of_their_profile(
-    profile: str, states: list[str]
+    profile: str, states: list[str], seeds_min: int
 ) -> None:
     marks: Counter[str] = Counter()
     for seed in range(10):
         report = run(PROFILES[profile](seed), tracing=False)
         assert not report.violations, report.story()
         marks.update(report.marks)
+        if seed + 1 >= seeds_min and all(marks[state] for state in states):
+            break
     assert [state for state in states if not marks[state]] == []
 
 

@@ -14,6 +14,7 @@ from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose
+from tests.support.repetitions import slow_after
 
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:
@@ -60,7 +61,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slow_after(6, range(12)))
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
     report = run(draw(seed, "swarm"), tracing=False)
     assert not report.violations, report.story()

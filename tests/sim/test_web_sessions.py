@@ -37,6 +37,7 @@ from dynamo.sim.clients.workload import ClientProfile, Lane, SimClient
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS
 from dynamo.sim.runs import simulation
 from dynamo.sim.runs.presets import available
+from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 
@@ -164,7 +165,7 @@ class Site:
         return report
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", slow_after(3, range(SEEDS)))
 def test_logouts_win_and_saved_fields_survive(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(monkeypatch)
     report = site.run(seed)

@@ -5,6 +5,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+
+pytest.importorskip("playwright", reason="needs the test-thorough extra")
+
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 WAIT_MS = 60_000

@@ -10,8 +10,7 @@ problem, so some plan achieves it.
 from __future__ import annotations
 
 import numpy as np
-from scipy.optimize import linprog
-from scipy.sparse import coo_matrix, vstack
+import pytest
 
 from dynamo.core.cluster.planner import Members, Owners, Quota
 
@@ -23,6 +22,7 @@ def moved(before: list[Owners], after: list[Owners]) -> int:
 
 def least_moves(before: list[Owners], members: Members, n: int) -> int:
     """Return the minimum number of replica moves from `before` to a valid table for `members`."""
+    scipy = pytest.importorskip("scipy", reason="needs the test-thorough extra")
     quota = Quota(members, n, len(before))
     names, partitions = quota.names, len(before)
     zones = sorted(set(quota.zone.values()))
@@ -30,13 +30,14 @@ def least_moves(before: list[Owners], members: Members, n: int) -> int:
     partition, node = columns // len(names), columns % len(names)
     zone = np.array([zones.index(quota.zone[name]) for name in names])[node]
 
-    def sums(rows: np.ndarray, count: int) -> coo_matrix:
-        return coo_matrix((np.ones(len(columns)), (rows, columns)), shape=(count, len(columns)))
+    def sums(rows: np.ndarray, count: int) -> object:
+        entries = (np.ones(len(columns)), (rows, columns))
+        return scipy.sparse.coo_matrix(entries, shape=(count, len(columns)))
 
     loads = sums(node, len(names))
-    solved = linprog(
+    solved = scipy.optimize.linprog(
         [float(name not in owners) for owners in before for name in names],
-        A_ub=vstack(
+        A_ub=scipy.sparse.vstack(
             [loads, -loads, sums(partition * len(zones) + zone, partitions * len(zones))]
         ).tocsr(),
         b_ub=[

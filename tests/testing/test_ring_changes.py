@@ -9,6 +9,7 @@ import pytest
 import dynamo
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.sim import Ring
+from tests.support.repetitions import slow_after
 
 TWO = {"eu": 3, "us": 3}
 DATA = {f"k{number}": number for number in range(20)}
@@ -115,7 +116,7 @@ def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("faults", ["mild", "storm", ["site", "wipe"]], ids=str)
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", slow_after(1, range(2)))
 def test_sites_and_changes_lose_no_acknowledged_write_under_generated_faults(faults, seed):
     acknowledged = {}
 

@@ -118,7 +118,12 @@ def test_a_change_during_a_move_continues_towards_the_same_sets() -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 9))]
+    "seed",
+    [
+        0,
+        *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 4)),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 9)),
+    ],
 )
 def test_random_histories_keep_the_invariants(seed: int) -> None:
     for rng, partitions, n, zones in histories(seed, 4 if seed else 1):

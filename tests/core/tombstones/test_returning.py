@@ -14,6 +14,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, PURGED
 from dynamo.core.tombstones.deletions import KEYS
 from tests.support.removed_node import NEW, OLD, RemovalRing, ring_with_removed
+from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 
@@ -300,7 +301,7 @@ class Model:
         assert not lost, "acknowledged values are neither in the ring nor quarantined"
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slow_after(6, range(12)))
 def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
