@@ -6,7 +6,10 @@ history that it must accept.
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.base.messages import UNREAD
+from dynamo.sim.checkers.history import Scope
 from dynamo.sim.checkers.oracle import FAIL, INFO, OK, Oracle
 
 K = b"\x03simk"
@@ -385,6 +388,19 @@ def test_single_writer_must_see_only_its_last_write():
     assert history.numbers() == []
     history.oracle.lone_read(K, ["a1", "a2"], "a2", history.now_ms)
     assert history.numbers() == ["I4"]
+
+
+@pytest.mark.parametrize(
+    ("read", "numbers"),
+    [(Scope("eu", 1), ["I6", "I4"]), (Scope("us", 2), ["I6", "I4"]), (Scope("us", 1), [])],
+)
+def test_single_writer_may_miss_its_last_write_only_in_another_site(read, numbers):
+    history = History()
+    history.oracle.site_count = 2
+    history.put("a2", history.put("a1"))
+    history.oracle.writes["a2"].scope = Scope("eu", 1)
+    history.oracle.lone_read(K, ["a1"], "a2", history.now_ms, read)
+    assert history.numbers() == numbers
 
 
 def test_single_writer_may_see_its_own_write_with_unknown_outcome():

@@ -174,6 +174,9 @@ class Oracle:
         """Whether a strict read must include a write, or one that covers it."""
         if not write.strict or write.ended_ms >= begun_ms or write.scope is UNSENT:
             return False
+        return self._shares_a_site(write, scope)
+
+    def _shares_a_site(self, write: Write, scope: Scope) -> bool:
         overlaps = write.scope.sites + scope.sites > self.site_count
         return write.scope.site == scope.site or (
             overlaps and scope.site not in self.isolated_sites
@@ -433,13 +436,17 @@ class Oracle:
         if len(seen) < len(found):
             self.accuse("I6", b"", f"a scan from {begun_ms} to {now_ms} yields a key twice")
 
-    def lone_read(self, key: bytes, uids: Sequence[str], last: str, now_ms: int) -> None:
+    def lone_read(
+        self, key: bytes, uids: Sequence[str], last: str, now_ms: int, scope: Scope = LOCAL
+    ) -> None:
         """Check a strict read by a key's only writer, whose last write was acknowledged.
 
         Only its own writes with unknown outcomes may appear as siblings (I4).
         """
         if any(write.scope is UNSENT for write in self.writes_of(key)):
             return
+        if not self._shares_a_site(self.writes[last], scope):
+            return  # the client failed over to a site that the write need not have reached
         if last not in uids:
             self.accuse(
                 "I6", key, f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"

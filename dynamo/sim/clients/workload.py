@@ -430,7 +430,7 @@ class SimClient(Caller):
         if levels.pr and self._overlaps(levels.pr, copies):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
             if self.last:
-                self.oracle.lone_read(key, uids, self.last, now_ms)
+                self.oracle.lone_read(key, uids, self.last, now_ms, scope)
         elif (
             len(context) == EMPTY_BYTES
             and not response.degraded

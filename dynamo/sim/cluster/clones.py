@@ -20,6 +20,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import split_drafts
 from dynamo.sim.checkers.disks import held_by
+from dynamo.sim.checkers.history import UNSENT
 from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
 from dynamo.sim.hardware.network import across
@@ -40,6 +41,7 @@ class Clones:
         self.names: dict[str, str] = {}  # alias -> the node name that it claims
         self.fronts: dict[str, str] = {}  # node -> the clone that clients reach at its address
         self._by_node: dict[tuple[str, int], None] = {}  # (client, request) sent to a front
+        self._started_ms: dict[str, int] = {}
         self._gave_up: dict[str, int] = {}  # when each process yielded
         # Since when two processes have served under one name with all links up.
         self._two_since_ms = 0
@@ -55,6 +57,7 @@ class Clones:
         original = world.hosts[name]
         host = self.hosts[alias] = Host(alias, original.clock_ms, original.wall_ms)
         self.names[alias] = name
+        self._started_ms[alias] = world.now_ms
         host.disk = Disk(original.disk.durability)
         host.disk.restore(snapshot)
         host.disk.unclean = False  # like a volume snapshot, which no store can detect
@@ -118,6 +121,8 @@ class Clones:
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):
+            if write.scope is UNSENT and write.ended_ms < self._started_ms[host.name]:
+                continue  # copied with the disk, then lost with its whole site
             if write.key.hex() not in listed:
                 text = f"{write} exists only on the disk of {host.name}, which does not list it"
                 world.oracle.accuse("I1", write.key, text)
