@@ -52,6 +52,8 @@ EXPIRED = "expired since it was exported"
 _BAD_NAME = "a key or bucket that is neither text nor b64"
 _BAD_VALUE = "a value that cannot be stored"
 _TAG = bytes([AUTO])
+# Python 3.14 parses deeper values than a client on an earlier version can decode.
+_DEPTH_MAX = 800
 _pack = msgspec.msgpack.Encoder().encode
 _unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder().decode
 _to_json = msgspec.json.Encoder().encode
@@ -277,11 +279,25 @@ def _payload(value: Any) -> bytes:
 
 
 def packed(value: object) -> bytes:
-    """A faster `encoded` for a value that was decoded from JSON."""
+    """A faster `encoded` for a value that was decoded from JSON. Raises BadLine."""
     try:
-        return _TAG + _pack(value)
+        payload = _TAG + _pack(value)
     except (OverflowError, RecursionError):  # integers beyond 64 bits need an extension type
         return encoded(value)
+    # Each level of nesting takes at least one byte.
+    if len(payload) > _DEPTH_MAX and _depth(value) > _DEPTH_MAX:
+        raise BadLine(_BAD_VALUE, f"nested deeper than {_DEPTH_MAX} levels")
+    return payload
+
+
+def _depth(value: Any) -> int:
+    """Return the number of nested levels of lists and dictionaries."""
+    depth, level = 0, [value]
+    while containers := [item for item in level if type(item) in (list, dict)]:
+        depth, level = depth + 1, []
+        for container in containers:
+            level += container.values() if type(container) is dict else container
+    return depth
 
 
 def encoded(value: object) -> bytes:

@@ -150,7 +150,12 @@ def test_short_form_record():
         (b"{", "not JSON"),
         (b"\xff", "not JSON"),
         (b'{"key":"\\ud800","value":1}', "not JSON"),
-        (b'{"key":"k","value":' + b"[" * 9_000 + b"]" * 9_000 + b"}", "not JSON"),
+        pytest.param(b'{"key":"k","value":' + b"[" * 500_000, "not JSON", id="stack overflow"),
+        pytest.param(
+            b'{"key":"k","value":' + b'[{"a":' * 400 + b"[]" + b"}]" * 400 + b"}",
+            "a value that cannot be stored",
+            id="801 levels",
+        ),
         (b"[]", "not a record"),
         (b'{"key":"k","siblings":1}', "not a record"),
         (b"{}", "no key"),
