@@ -82,6 +82,7 @@ class CtrlC:
         if frame.f_code.co_filename == __file__ or frame.f_code.co_filename in CALLBACKS:
             return None
         if event == "call":
+            frame.f_trace = self._trace  # Python 3.13 and later ignore the next line without it
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
         elif event == "return":
@@ -130,6 +131,7 @@ def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:
         open_before = descriptors()
         places = at_each_place(lambda: kv.put("k", 1), lambda: None, lambda: usable(kv))
         assert places > 100
+        gc.collect()  # a traceback can keep a dropped socket in a reference cycle
         # ZeroMQ closes dropped sockets in the background.
         assert until(lambda: descriptors() < open_before + 20, 10)
 
