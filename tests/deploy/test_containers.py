@@ -61,7 +61,8 @@ def scale(pods: Pods, verb: str) -> None:
     pods.dynamo("cluster commit --yes --wait")
 
 
-def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [1, pytest.param(len(FOUNDERS), marks=pytest.mark.slow)])
+def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path, count: int) -> None:
     with running(tmp_path, statefulset()) as pods:
         pods.start("dynamo-2", "dynamo-0")
         pods.wait(lambda: "for dynamo-1 to bootstrap" in pods.log("dynamo-0"))
@@ -75,7 +76,7 @@ def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path) -> No
         assert {node["door"] for node in nodes} == {"keys"}
         start_load(pods)
 
-        for pod in FOUNDERS:
+        for pod in FOUNDERS[:count]:
             pods.stop(pod)
             assert "draining before shutdown" in pods.log(pod)
             pods.start(pod)
