@@ -157,9 +157,12 @@ class QuarantinedKeys:
             partition_of_storage_key(storage_key),
             self._replica,
         )
-        writers = self._cluster.table.writers(partition)
-        others = [name for name in writers if name != self._duplicates.name]
-        if row is None or any(name not in row.hint_targets for name in others):
+        # Replicas are counted and not named, because they may have changed since the write.
+        others = min(
+            len(names) - (self._duplicates.name in names)
+            for names in self._cluster.table.write_sets(partition)
+        )
+        if row is None or len(row.hint_targets) < others:
             return []
         obj = row.obj or replica.obj(storage_key)
         return [

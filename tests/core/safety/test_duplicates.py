@@ -8,7 +8,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import REMOVED, Boot, DesiredStatus
-from dynamo.core.cluster.ring import Member
+from dynamo.core.cluster.ring import COPYING, DONE, Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
 from dynamo.storage.memory import MemoryStore
@@ -183,6 +183,24 @@ def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
     ring.run(400)
     assert ring.serving("n3") == ["n3"]
+    (row,) = copy.quarantined_keys.page("")["rows"]
+    assert bytes.fromhex(row["key"]) == ring.full("k1")
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finished):
+    ring = DuplicatesRing()
+    copy = ring.copy_alone()
+    assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
+    ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
+    ring.run(800)
+    assert copy.duplicates.has_yielded
+    partition, owners = ring.partition("k1"), ("n1", "n3", "n4")
+    old = copy.table.ownerships[partition]
+    moved = old._replace(phase=DONE, current=owners)
+    assert copy.table.adopt(
+        partition, moved if has_finished else old._replace(phase=COPYING, next=owners)
+    )
     (row,) = copy.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
