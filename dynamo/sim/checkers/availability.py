@@ -107,6 +107,8 @@ class AvailabilityChecker(Checker):
         reachable = [name for name in reachable if world.census.inside(name)]
         if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
             return
+        if world.clones.ended_ms.get(op.pin, -1) >= started_ms:
+            return  # the only node that it may ask was a clone when the operation began
         if self._had_time(op, started_ms, len(hosts) - len(reachable), is_spanning) and all(
             self._are_enough(op, is_write, site, world.network.in_site(site, reachable))
             for site in dict.fromkeys([client.home, *map(world.network.site_of, hosts)])

@@ -41,7 +41,10 @@ class DegradedChecker(Checker):
                     fault = "reports a missing key without a synced replica"
         elif op.kind is m.Get and may_degrade(op):
             ownership = world.table.ownerships[partition]
-            count = len(world.network.in_site(client.home, ownership.readers))
+            # A coordinator that is cut off has the replication factor from before a change.
+            nodes = [world.hosts[name].node for name in response.acked]
+            views = [ownership, *(x.table.ownerships[partition] for x in nodes if x is not None)]
+            count = min(len(world.network.in_site(client.home, x.readers)) for x in views)
             r = min(world.config.r or quorum(count), count)
             has_moved = ownership.ver != FIRST_VER and world.changed_ms >= op.started_ms
             if not has_moved and len(set(response.acked)) < r:

@@ -42,6 +42,8 @@ class OwnershipChecker(Checker):
         super().__init__(world)
         # Every version that each partition has switched to.
         self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners
+        # The owners of moves that ended within a step, with an upper bound for their versions.
+        self._unseen: dict[tuple[int, tuple[str, ...]], int] = {}
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():
@@ -76,6 +78,7 @@ class OwnershipChecker(Checker):
             self._switched(host, partition, new.ver, old.readers, new.current)
         elif new.ver > last and sorted(new.current) != sorted(owners):  # the next move has begun
             self._switched(host, partition, new.ver - 1, old.readers, new.current)
+            self._unseen[partition, new.current] = new.ver - 1
 
     def _last_switch(self, partition: int) -> tuple[int, tuple[str, ...]]:
         first = 0, self.world.census.first[partition]
@@ -92,7 +95,11 @@ class OwnershipChecker(Checker):
                 )
         if ownership.phase == SWITCHED:
             self._switched(host, partition, ownership.ver, ownership.current, ownership.next)
-        elif ownership.phase == DONE and ownership.ver not in self._chains.get(partition, {}):
+        elif (
+            ownership.phase == DONE
+            and ownership.ver not in self._chains.get(partition, {})
+            and ownership.ver > self._unseen.get((partition, ownership.current), -1)
+        ):
             self.oracle.accuse(
                 "I10", b"", f"{host.name}: partition {partition} is done but was never switched"
             )

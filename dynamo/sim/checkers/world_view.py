@@ -42,6 +42,7 @@ class ClonesView(Protocol):
     hosts: dict[str, Host]
     names: dict[str, str]
     fronts: dict[str, str]
+    ended_ms: dict[str, int]
 
     def serve(self, name: str) -> bool: ...
 

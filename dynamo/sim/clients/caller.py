@@ -50,7 +50,10 @@ class Caller:
 
     def scope(self, sites: int = 0) -> Scope:
         """Return the scope of a call with this `sites` argument."""
-        return Scope(self.home, EVERY_SITE if sites == m.ALL else sites or 1)
+        home = self.home
+        if not self.site and home in self.world.oracle.isolated_sites:
+            home = self.name  # it changes sites when it learns of the removal
+        return Scope(home, EVERY_SITE if sites == m.ALL else sites or 1)
 
     def submit(self, op: Op, ended: Ended) -> None:
         """Start an operation. `ended` is called when it finishes, possibly before this returns."""

@@ -182,7 +182,8 @@ def _check_race(client: SimClient, key: bytes, entry: KnownState, calls: list[Ca
             op, write = call.puts[-1]
             if write.status != OK:
                 call.accuse(key, f"reported success after {write}")
-            if op.sent == 1 and op.coordinator in replicas:
+            # A forwarded put that got no response may have been applied, so it cannot be declined.
+            if op.sent == write.attempts == 1 and op.coordinator in replicas:
                 if (op.coordinator, op.context) in winners:
                     call.accuse(key, f"is the second to replace one version on {op.coordinator}")
                 winners.append((op.coordinator, op.context))

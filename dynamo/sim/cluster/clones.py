@@ -41,6 +41,7 @@ class Clones:
         self.names: dict[str, str] = {}  # alias -> the node name that it claims
         self.fronts: dict[str, str] = {}  # node -> the clone that clients reach at its address
         self._by_node: dict[tuple[str, int], None] = {}  # (client, request) sent to a front
+        self.ended_ms: dict[str, int] = {}  # node -> when a clone of it last stopped
         self._started_ms: dict[str, int] = {}
         self._gave_up: dict[str, int] = {}  # when each process yielded
         # Since when two processes have served under one name with all links up.
@@ -96,6 +97,7 @@ class Clones:
             self._check_aside(host, host.node)
         self._world.record("clone ended", alias)
         self.fronts.clear()
+        self.ended_ms[self.names[alias]] = self._world.now_ms
         host.node = None
         host.queue.clear()
         host.called = False

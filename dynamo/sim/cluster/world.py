@@ -404,7 +404,8 @@ class World:
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         outbox: list[tuple[Any, Message]] = []
         try:
-            outbox = _single_read(node, clock_ms, inbox, now_ms + host.wall_ms)
+            if not disk.dirty:  # a scrub that the simulator started is committed by a full step
+                outbox = _single_read(node, clock_ms, inbox, now_ms + host.wall_ms)
             if not outbox:
                 outbox = node.prepare(clock_ms, inbox, now_ms + host.wall_ms)
                 outbox += node.commit()
