@@ -18,7 +18,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from pathlib import Path
@@ -86,6 +86,13 @@ assert Path(dynamo.__file__).resolve().is_relative_to(ROOT), f"not the checkout:
 def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep commands without a URL from discovering unrelated rings on this machine."""
     monkeypatch.setattr("dynamo.cli.common.nearby.PORTS", ())
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _collected() -> Iterator[None]:
+    """Report an unclosed resource in the file that left it, under that file's warning filters."""
+    yield
+    gc.collect()
 
 
 def names_no_files(config: pytest.Config) -> bool:

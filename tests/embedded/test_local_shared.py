@@ -123,6 +123,8 @@ def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Pat
     kv.close()
     ring.close()
     assert not node(path).runs
+    del old, ring
+    gc.collect()  # the unclosed clients would otherwise warn during a later test
     with pytest.raises(RuntimeError, match=r"closed.*open\(\)"):
         ring.client(timeout=10)
     with ring.open() as same, ring.client(timeout=10) as kv:
