@@ -29,7 +29,7 @@ from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.demo import records
 from dynamo.embedded.ring import Ring, local
 from tests.support.optimum import least_moves, moved
-from tests.support.ringload import Load, false_siblings, shown
+from tests.support.ringload import CLIENTS, Load, false_siblings, shown
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -112,11 +112,13 @@ def test_checker_detects_false_siblings() -> None:
 # --- Two join, two leave ----------------------------------------------------------------------
 
 
-def two_join_two_leave(ring: Ring, number: int, rng: random.Random, kill: bool = False) -> str:
+def two_join_two_leave(
+    ring: Ring, number: int, rng: random.Random, kill: bool = False, clients: int = CLIENTS
+) -> str:
     """Run one round. The ring has five nodes before and after."""
     keys = [f"round {number} key {at}" for at in range(10)]
     kills: list[str] = []
-    with Load(ring, keys) as load:
+    with Load(ring, keys, clients) as load:
         time.sleep(1)
         newcomers = [ring.add_node(), ring.add_node()]
         began = time.monotonic()
@@ -185,7 +187,7 @@ def test_twenty_rounds_of_two_joins_and_two_leaves_lose_no_write(kill: bool) -> 
 
 def test_join_completes_while_the_joining_nodes_are_repeatedly_killed() -> None:
     with local(nodes=5, partitions=256, transfer_arcs=1) as ring:
-        print(two_join_two_leave(ring, 1, random.Random(5), kill=True))
+        print(two_join_two_leave(ring, 1, random.Random(5), kill=True, clients=10))
 
 
 # --- From five to eight to four ---------------------------------------------------------------
