@@ -123,8 +123,6 @@ def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Pat
     kv.close()
     ring.close()
     assert not node(path).runs
-    del old, ring
-    gc.collect()  # the unclosed clients would otherwise warn during a later test
     with pytest.raises(RuntimeError, match=r"closed.*open\(\)"):
         ring.client(timeout=10)
     with ring.open() as same, ring.client(timeout=10) as kv:
@@ -132,6 +130,8 @@ def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Pat
         assert kv["a"] == 1
         with pytest.raises(RuntimeError, match="open already"):
             ring.__enter__()
+    del old, ring, same
+    gc.collect()  # the unclosed clients would otherwise warn during a later test
 
 
 def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: Path) -> None:
