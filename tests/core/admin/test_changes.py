@@ -94,6 +94,16 @@ def test_remove_of_running_node_suggests_leave(node: str) -> None:
     assert advice == f"dynamo cluster leave {node}"
 
 
+@pytest.mark.parametrize(
+    ("status", "reason"),
+    [(LEAVING, "is already leaving"), (LEFT, "no longer in"), (REMOVED, "no longer in")],
+)
+def test_leave_rejects_a_node_that_is_leaving_or_gone(status: int, reason: str) -> None:
+    hand = ManualRing(5)
+    hand.nodes["n1"].cluster.merge("w/n5", DesiredStatus(9, status, 1, 0))
+    assert reason in stage_refused(hand, "n1", "leave", "n5")[0]
+
+
 def test_unknown_node_name_suggests_closest_match() -> None:
     hand = ManualRing(3)
     introduce(hand, "kiwi")
