@@ -122,6 +122,19 @@ def test_an_abort_restores_the_previous_width_and_a_resume_sets_it_again():
     assert (widths(hand), most_peers(hand)) == ({2}, 2)
 
 
+def test_an_abort_keeps_a_width_that_was_set_later():
+    hand = SiteRing(6, partitions=16)
+    stage_width(hand, 2)
+    stage(hand, "n1", "reweight", "n2", weight=2)
+    task = commit(hand, "n1")["task"]
+    stage_width(hand, 4)
+    commit(hand, "n1")
+    kept = done(hand, "n1", "abort", task=task)["kept"]
+    assert kept == ["the site eu has been changed again since then"]
+    hand.finish()
+    assert widths(hand) == {4}
+
+
 def test_a_join_that_is_concurrent_with_a_new_width_is_replanned_within_it():
     hand = SiteRing(6, partitions=32)
     hand.launch("n7")

@@ -54,6 +54,16 @@ def test_the_plan_shows_the_moves_and_what_a_lower_n_risks():
     assert "the loss of 1 disk" in lowered
 
 
+def test_the_plan_distinguishes_losing_recent_writes_from_losing_keys():
+    hand = loaded(5)
+    hand.stage_replicas(5)
+    commit(hand, "n1")
+    hand.finish()
+    hand.stage_replicas(3)
+    (lowered,) = done(hand, "n1", "plan")["lowered"]
+    assert "the loss of 2 disks can lose recent writes, and the loss of 3 can lose keys" in lowered
+
+
 @pytest.mark.parametrize(
     ("config", "bucket", "count", "problem"),
     [

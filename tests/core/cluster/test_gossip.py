@@ -382,6 +382,17 @@ def test_joiner_finds_the_only_live_seed_among_many():
     assert some.cluster("n9").confirmed
 
 
+def test_founder_of_a_large_ring_queries_only_some_peers_at_once():
+    some = Ring(nodes=g.FIRST_PEERS + 4)
+    some.kill("n1")
+    some.wipe("n1")
+    some.isolate("n1")
+    some.sent.clear()
+    some.start("n1", run=2)
+    asked = {dst for src, dst, message in some.sent if src == "n1" and type(message) is m.Buckets}
+    assert len(asked) == g.FIRST_PEERS
+
+
 # --- removed nodes --------------------------------------------------------------------------------
 
 
