@@ -93,6 +93,7 @@ def _collected() -> Iterator[None]:
     """Report an unclosed resource in the file that left it, under that file's warning filters."""
     yield
     gc.collect()
+    gc.freeze()  # keeps the next collection short
 
 
 def names_no_files(config: pytest.Config) -> bool:

@@ -21,6 +21,7 @@ from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.testing import Ring as SimRing
 from tests.support.commands import run_json, run_text
 from tests.support.engines import ENGINES
+from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 _numbers = count()
@@ -89,7 +90,7 @@ def sim():
         yield sim
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", slow_after(4, [0, 2, 5, 7, 1, 3, 4, 6]))
 def test_any_history_is_undone_despite_an_interruption_and_a_stale_replica(sim, seed, monkeypatch):
     rng, real, puts = random.Random(seed), Raw.put, count()
 

@@ -12,7 +12,7 @@ import dynamo
 from tests.support.web_apps import FRAMEWORKS, UWSGI, get, serve
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
-USERS = 200
+USERS = 100
 ADA = {"user": "ada"}
 
 

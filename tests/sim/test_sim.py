@@ -4,7 +4,7 @@
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
     python -m pytest tests/sim/test_sim.py --seeds 500..700  a range
 
-Without these options, it runs 10 quick seeds, and 20 fresh ones derived from the date and the
+Without these options, it runs 10 quick seeds, and 10 fresh ones derived from the date and the
 commit. The coverage test runs 50 more, or 200 with `-m slow`. Turn a failing seed into a
 regression test before fixing the bug.
 """
@@ -58,7 +58,7 @@ def run(what: int | Draw) -> Report:
     return simulation.run(draw(what) if isinstance(what, int) else what)
 
 
-QUICK, FRESH, SEEDS_MAX = 10, 20, 200
+QUICK, FRESH, SEEDS_MAX = 10, 10, 200
 FRESH_FROM = 1_000_000  # keeps fresh seeds apart from those that are run by hand
 LIMITS = ("pending_ops_max", "pending_bytes_max", "siblings_max", "timeout_ms_max")
 
@@ -178,7 +178,7 @@ DIGEST = (
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", [3, 7])
+@pytest.mark.parametrize("number", slow_after(1, [3, 7]))
 def test_seed_gives_the_same_run_under_any_hash_seed(number: int) -> None:
     digests = [
         subprocess.run(

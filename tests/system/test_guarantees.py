@@ -26,16 +26,17 @@ def cities() -> dict[str, dict]:
 
 
 @pytest.mark.thorough
-def test_all_cities_are_read_back_after_two_nodes_are_killed():
+@pytest.mark.parametrize("count", [10_000, pytest.param(34_000, marks=pytest.mark.slow)])
+def test_all_cities_are_read_back_after_two_nodes_are_killed(count):
     """Load five nodes through the asyncio client, with one kill -9 midway and one afterwards."""
     records = cities()
-    keys = list(records)
-    assert len(keys) > 30_000
+    keys = list(records)[:count]
+    assert len(keys) == count
 
     async def load_and_read(ring) -> None:
         async with ring.async_client() as kv:
             for at in range(0, len(keys), 1000):
-                if at == 17_000:
+                if at == count // 2:
                     ring.kill("n2")
                 batch = {key: json.dumps(records[key]) for key in keys[at : at + 1000]}
                 await kv.put_many(batch, raise_on_error=True, timeout=30)

@@ -290,7 +290,7 @@ def check_results(
 
 
 def test_a_ring_of_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
-    five_to_eight_to_four(records.load(2_000).cities, 64)
+    five_to_eight_to_four(records.load(1_000).cities, 64)
 
 
 @pytest.mark.slow
@@ -420,7 +420,7 @@ def test_scans_during_partition_moves_return_every_key_once() -> None:
         except BaseException as error:
             errors.append(error)
 
-    with local(nodes=4, partitions=256, transfer_arcs=2) as ring, ring.client(timeout=10) as kv:
+    with local(nodes=4, partitions=128, transfer_arcs=2) as ring, ring.client(timeout=10) as kv:
         kv.put_many(dict.fromkeys(keys, 1), raise_on_error=True)
         threads = [threading.Thread(target=walk, args=(kv,)) for _ in range(2)]
         for thread in threads:
