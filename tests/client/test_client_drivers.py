@@ -17,12 +17,15 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import zmq
 from msgspec.structs import replace
 
 import dynamo
+from dynamo.client.drivers.sockets import shared_context
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
+from dynamo.net.key_files import write_secret
 from tests.support.client_fakes import FakeRing, failed, ring_is, silent
 from tests.support.stalls import ignore_stalls
 
@@ -279,6 +282,23 @@ def test_connection_error_lists_each_unreachable_seed(monkeypatch: pytest.Monkey
         assert list(caught.value.seeds) == [address]
         assert "no connection" in str(caught.value)
         assert isinstance(caught.value, ConnectionError)
+
+
+def test_socket_with_a_key_opens_while_endpoints_of_closed_sockets_are_bound(tmp_path) -> None:
+    """ZeroMQ can reuse a descriptor before it releases the endpoint that pyzmq named after it."""
+    public, secret = (part.decode() for part in zmq.curve_keypair())
+    key = {"name": "app", "public": public, "secret": secret, "server": public}
+    assert write_secret(tmp_path / "app.key", key)
+    with socket.socket() as taken, shared_context().socket(zmq.PAIR) as stale:
+        taken.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        for descriptor in range(2_000):
+            stale.bind(f"inproc://monitor.s-{descriptor}")
+        url, key_file = f"dynamo://{address}", str(tmp_path / "app.key")
+        with dynamo.connect(url, key=key_file, wait=0) as kv:
+            with pytest.raises(dynamo.DynamoError):
+                kv.get("k", timeout=0.2)
+            assert list(kv._driver._sockets._monitors) == [address]
 
 
 def test_quorum_unavailable_reports_required_and_alive_counts() -> None:

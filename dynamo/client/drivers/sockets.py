@@ -37,6 +37,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,7 @@ _OUT = int(zmq.POLLOUT)
 
 
 _contexts: list[tuple[int, zmq.Context[zmq.Socket[bytes]]]] = []  # (forks so far, context)
+_monitor_numbers = count()
 
 
 def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -290,8 +292,11 @@ class Sockets:
             socket.setsockopt(option, value)
         if self._key is not None:
             self._key.set_on_socket(socket)
+            # pyzmq's default endpoint is named after the descriptor, which can be reused before
+            # the endpoint of a closed socket is released.
+            endpoint = f"inproc://denials-{next(_monitor_numbers)}"
             # This event occurs at most once per socket, so unread events cannot accumulate.
-            monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+            monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, endpoint)
             self._monitors[address] = monitor
         named = is_name(address)
         try:
