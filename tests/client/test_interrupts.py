@@ -60,6 +60,7 @@ class CtrlC:
     def __init__(self, n: int) -> None:
         self.came = False
         self._left = n
+        self._where = ""
         self._last: dict[FrameType, int] = {}  # each frame's current instruction
 
     def __enter__(self) -> CtrlC:
@@ -75,12 +76,14 @@ class CtrlC:
     ) -> bool:
         sys.settrace(None)
         gc.enable()
-        assert not self.came or kind is KeyboardInterrupt, "Ctrl-C was swallowed"
+        assert not self.came or kind is KeyboardInterrupt, f"swallowed Ctrl-C:\n{self._where}"
         return kind is KeyboardInterrupt
 
     def _trace(self, frame: FrameType, event: str, arg: Any) -> Any:
         if frame.f_code.co_filename == __file__ or frame.f_code.co_filename in CALLBACKS:
             return None
+        if frame.f_code.co_filename.startswith("zmq/backend/cython/"):
+            return None  # compiled code reports events on Python 3.14, but runs no bytecode
         if event == "call":
             frame.f_trace = self._trace  # Python 3.13 and later ignore the next line without it
             frame.f_trace_opcodes = True
@@ -96,6 +99,7 @@ class CtrlC:
                 self._left -= 1
                 if self._left < 0 and not is_in_finalizer(frame):
                     self.came = True
+                    self._where = "".join(traceback.format_stack(frame, 6))
                     raise KeyboardInterrupt
         return self._trace
 
