@@ -53,7 +53,7 @@ _BAD_NAME = "a key or bucket that is neither text nor b64"
 _BAD_VALUE = "a value that cannot be stored"
 _TAG = bytes([AUTO])
 # Python 3.14 parses deeper values than a client on an earlier version can decode.
-_DEPTH_MAX = 800
+DEPTH_MAX = 800
 _pack = msgspec.msgpack.Encoder().encode
 _unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder().decode
 _to_json = msgspec.json.Encoder().encode
@@ -182,7 +182,7 @@ def parse_values(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
             "no value", "name the value field with --value, or use --key for whole records"
         )
     payloads = [
-        _unwrapped(value, exported) if is_wrapper(value) and not literal else packed(value)
+        (_unwrapped if is_wrapper(value) and not literal else packed)(value, exported)
         for value in values
     ]
     if not (ends := fields.get("expires_ms")):
@@ -270,7 +270,7 @@ def _unwrapped(wrapper: dict[str, str], exported: bool) -> bytes:
 def _payload(value: Any) -> bytes:
     """Return the payload that a decoded sibling stands for."""
     if not is_wrapper(value):
-        return packed(value)
+        return packed(value, exported=True)
     if "b64" in value:
         return _TAG + _pack(b64decode(value["b64"], validate=True))
     if not (raw := b64decode(value["raw"], validate=True)):
@@ -278,15 +278,18 @@ def _payload(value: Any) -> bytes:
     return raw
 
 
-def packed(value: object) -> bytes:
-    """A faster `encoded` for a value that was decoded from JSON. Raises BadLine."""
+def packed(value: object, exported: bool = False) -> bytes:
+    """A faster `encoded` for a value that was decoded from JSON. Raises BadLine.
+
+    An exported value was already stored once, so its depth is not limited.
+    """
     try:
         payload = _TAG + _pack(value)
     except (OverflowError, RecursionError):  # integers beyond 64 bits need an extension type
         return encoded(value)
     # Each level of nesting takes at least one byte.
-    if len(payload) > _DEPTH_MAX and _depth(value) > _DEPTH_MAX:
-        raise BadLine(_BAD_VALUE, f"nested deeper than {_DEPTH_MAX} levels")
+    if not exported and len(payload) > DEPTH_MAX and _depth(value) > DEPTH_MAX:
+        raise BadLine(_BAD_VALUE, f"nested deeper than {DEPTH_MAX} levels")
     return payload
 
 

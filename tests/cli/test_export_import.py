@@ -176,6 +176,12 @@ def test_invalid_lines_report_a_reason(line, reason):
     assert info.value.reason == reason
 
 
+def test_an_exported_value_is_imported_even_if_it_exceeds_the_depth_limit():
+    line = b'{"key":"k","context":null,"siblings":[' + b"[" * 801 + b"]" * 801 + b"]}"
+    (payload,) = parse_line(line, b"default")[1]
+    assert payload[1:] == b"\x91" * 800 + b"\x90"
+
+
 def test_line_helpers_of_earlier_releases_still_work():
     file = io.BytesIO(b"a\n\nb\n  \nlast")
     assert count_lines(file) == 4

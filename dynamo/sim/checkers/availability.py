@@ -108,7 +108,7 @@ class AvailabilityChecker(Checker):
         if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
             return
         if world.clones.ended_ms.get(op.pin, -1) >= started_ms:
-            return  # the only node that it may ask was a clone when the operation began
+            return  # it may ask only one node, and may have had the address of that node's clone
         if self._had_time(op, started_ms, len(hosts) - len(reachable), is_spanning) and all(
             self._are_enough(op, is_write, site, world.network.in_site(site, reachable))
             for site in dict.fromkeys([client.home, *map(world.network.site_of, hosts)])
