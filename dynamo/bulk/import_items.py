@@ -94,7 +94,7 @@ class ItemReader:
                 self._skips.add(error.reason, *position, error.advice)
                 continue
             if row.warning:
-                self._warn(row.warning, "")
+                self._warn(row.warning, row.advice)
             self._keys.append((record.full[:4096], row.line, number))
             if len(self._keys) >= KEYS_BUFFERED:
                 self._flush()

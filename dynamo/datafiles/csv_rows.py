@@ -6,13 +6,13 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from statistics import median_low
 from typing import NamedTuple
 
-from dynamo.datafiles import cells
+from dynamo.datafiles import advice, cells
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
 from dynamo.datafiles.source import TextSource, has_invalid_bytes
 from dynamo.textfile import BOM
@@ -21,7 +21,7 @@ DELIMITERS = ",\t;|"
 SAMPLE_ROWS = 100
 _DECLARED = re.compile(r'"?sep=(.)"?[\r\n]', re.IGNORECASE)  # Excel's optional first line
 _TOTAL = re.compile(r"\s*(grand |sub)?totals?:?\s*", re.IGNORECASE)
-_COMMA_NUMBER = re.compile(r"-?[0-9]+(\.[0-9]{3})*(,[0-9]{3})*,[0-9]+(\.[0-9]+)?")
+_USE_NO_QUOTES = "If quotes are ordinary characters in this file, use --no-quotes"
 
 
 class _Layout(NamedTuple):
@@ -30,6 +30,7 @@ class _Layout(NamedTuple):
     line: int  # of the header
     spaced: bool  # whether a space follows every delimiter
     titled: bool  # whether there is text above the header
+    sample: Sequence[list[str]] = ()  # the first rows
 
 
 def _width(row: list[str]) -> int:
@@ -81,7 +82,7 @@ def _layout(head: str, delimiter: str, first: int, options: ReadOptions) -> _Lay
     regular = sum(len(row) == len(header) for row in rows[at:]) / len(rows)
     spaced = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
     score = (bool(keyed), len(header) > 1, regular, len(header))
-    return _Layout(score, delimiter, first + sample[at][0], spaced, at > 0)
+    return _Layout(score, delimiter, first + sample[at][0], spaced, at > 0, rows[at:])
 
 
 class CsvTable:
@@ -101,6 +102,7 @@ class CsvTable:
         )
         self.delimiter, self.header_line, self.titled = layout.delimiter, layout.line, layout.titled
         self._line, self._size = 1, 0  # of the record being read
+        self._record_lines: list[str] = []
         self._rows = self._read(layout)
         self._header = list(options.columns) or next(self._rows, [])
         names = [name.strip() for name in self._header]
@@ -115,6 +117,11 @@ class CsvTable:
                 f"{repeated[0][:40]!r}. Rename one, or use --header-line or --columns"
             )
         self._types = self._column_types()
+        self._is_mark_certain = any(
+            name in self._types and advice.proves_decimal_mark(cell.strip(), options.decimal_comma)
+            for row in layout.sample
+            for name, cell in zip(self._names, row, strict=False)
+        )
 
     def _column_types(self) -> dict[str, str]:
         asked = dict(self._options.types)
@@ -141,6 +148,7 @@ class CsvTable:
                 if has_invalid_bytes(text):
                     raise stop_at(self._source.misencoded(line))
                 self._size += len(text)
+                self._record_lines.append(text)
                 yield text
 
     def _read(self, layout: _Layout) -> Iterator[list[str]]:
@@ -150,14 +158,31 @@ class CsvTable:
                 if _width(row):
                     yield row
                 self._size = 0
+                self._record_lines.clear()
         except csv.Error as error:
             raise DataFileError(
-                f"line {self._line:,}: unbalanced quotes in a CSV cell ({error}). If quotes are "
-                "ordinary characters in this file, use --no-quotes"
+                f"line {self._line:,}: unbalanced quotes in a CSV cell ({error}). {_USE_NO_QUOTES}"
             ) from None
 
     def __iter__(self) -> Iterator[Row]:
-        return map(self._row, self._rows)
+        for row in map(self._row, self._rows):
+            is_doubtful = len(self._record_lines) > 1 and self._has_enclosed_rows()
+            yield self._with_quote_warning(row) if is_doubtful else row
+
+    def _with_quote_warning(self, row: Row) -> Row:
+        last = row.line + len(self._record_lines) - 1
+        label = "quotes that enclose whole rows"
+        fix = f"lines {row.line:,} to {last:,} were read as one record. {_USE_NO_QUOTES}"
+        if row.problem:
+            return row._replace(problem=label, warning=fix)
+        return row._replace(warning=label, advice=fix)
+
+    def _has_enclosed_rows(self) -> bool:
+        """Whether most lines of this record would be whole rows without quoting."""
+        counts = [line.count(self.delimiter) for line in self._record_lines[1:] if line.strip()]
+        whole = [count for count in counts if count == len(self._names) - 1]
+        # One comma proves nothing, because the second line of an address has one.
+        return sum(whole) >= (1 if self.delimiter == "\t" else 2) and 2 * len(whole) > len(counts)
 
     def _row(self, row: list[str]) -> Row:
         line, names, warning = self._line, self._names, ""
@@ -165,8 +190,8 @@ class CsvTable:
             return Row(line, None, 0, "a repeated header")
         if len(row) != len(names):
             if _width(row) > len(names):
-                advice = f"quote cells that contain {self.delimiter!r}, or use --delimiter"
-                return Row(line, None, 0, "more cells than columns", advice)
+                fix = f"quote cells that contain {self.delimiter!r}, or use --delimiter"
+                return Row(line, None, 0, "more cells than columns", fix)
             if len(row) < _width(self._header):
                 if len(row) == 1:
                     return Row(line, None, 0, "a row without delimiters", f"found {row[0][:40]!r}")
@@ -178,12 +203,16 @@ class CsvTable:
         for name in self._unnamed:
             if not text[name].strip():
                 del text[name]
-        typed = {}
+        typed, fix = {}, ""
+        decimal_comma, is_certain = self._options.decimal_comma, self._is_mark_certain
         for name, kind in self._types.items():
             try:
-                typed[name] = cells.convert(text[name], kind, self._options.decimal_comma)
+                typed[name] = cells.convert(text[name], kind, decimal_comma, is_certain)
             except ValueError as error:
                 return Row(line, None, 0, f"column {name!r} is not of type {kind}", str(error))
-            if kind == "auto" and typed[name] is text[name] and _COMMA_NUMBER.fullmatch(text[name]):
-                warning = "a number with separators stays text (see --decimal-comma)"
-        return Row(line, text | typed if typed else text, self._size, "", warning, text)
+            is_text = kind == "auto" and typed[name] is text[name]
+            cell = text[name].strip()
+            if is_text and (about := advice.about_number(cell, decimal_comma, not is_certain)):
+                warning = f"a number with separators stays text in column {name!r}"
+                fix = f"found {cell!r}: {about}"
+        return Row(line, text | typed if typed else text, self._size, "", warning, text, fix)

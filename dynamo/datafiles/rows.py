@@ -43,6 +43,7 @@ class Row(NamedTuple):
     problem: str = ""  # why the record is unusable, as a short label; `value` is then None
     warning: str = ""  # advice about the problem, or a doubt about a usable record
     source: Any = None  # the JSON text, or the cells before their conversion
+    advice: str = ""  # about the doubt
 
 
 def too_long(line: int, limit: int) -> Row:

@@ -166,7 +166,7 @@ def test_redis_dump_is_recognized_if_its_first_key_vanished(kv, load):
         ("id,n\n1,2\nTotal,2\n", "--key id", "looks like a total, read as a record: 1 (line 3)"),
         ("id,n\n1 ,2\n", "--key id", "a key with surrounding spaces: 1 (line 2)"),
         ("key,value\n1.2E+17,2\n", "", "a key in scientific notation: 1 (line 2)"),
-        ("id;n\n1;2,5\n", "--key id --types auto", "stays text (see --decimal-comma): 1 (line 2)"),
+        ("id;n\n1;2,5\n", "--key id --types auto", "stays text in column 'n': 1 (line 2)"),
         ('{"id":1,"session_expiry":5}', "--key id", "'session_expiry' does not expire the key"),
         ('{"bucket":"a","key":"k","value":1}', "-b b", "in the bucket that the record names"),
     ],

@@ -140,6 +140,65 @@ def test_cells_are_typed_only_on_request():
     assert values('1\t"x\n', columns=("a", "b"), no_quotes=True) == [{"a": "1", "b": '"x'}]
 
 
+@pytest.mark.parametrize("kind", ["float", "decimal", "auto"])
+@pytest.mark.parametrize(
+    ("cells", "decimal_comma", "expected", "absent"),
+    [
+        (["1,234"], False, ["1234 or 1.234", "use --decimal-comma"], ""),
+        (["1,234", "12,500.75"], False, ["1234 or 1.234"], "--decimal-comma"),
+        (["1,234", "0.5"], False, ["1234 or 1.234"], "--decimal-comma"),
+        (["1,234,567"], False, ["thousands"], "--decimal-comma"),
+        (["1,5"], False, ["use --decimal-comma"], "thousands"),
+        (["0,125"], False, ["use --decimal-comma"], "thousands"),
+        (["1,5", "2.25"], False, ["write it as 1.5"], "--decimal-comma"),
+        (["1.234,5"], False, ["thousands separators and use --decimal-comma"], ""),
+        (["1.234"], True, ["1234 or 1.234", "leave out --decimal-comma"], ""),
+        (["1.5"], True, ["leave out --decimal-comma"], "thousands"),
+        (["1.5", "2,25"], True, ["write it as 1,5"], "--decimal-comma"),
+    ],
+)
+def test_advice_about_separators_fits_the_file(kind, cells, decimal_comma, expected, absent):
+    data = "id;n\n" + "".join(f"k;{cell}\n" for cell in cells)
+    row = rows(data, types={"n": kind}, decimal_comma=decimal_comma)[0]
+    advice = row.advice if kind == "auto" else row.warning
+    assert all(text in advice for text in expected), advice
+    assert not absent or absent not in advice
+
+
+@pytest.mark.parametrize(
+    ("cell", "expected"),
+    [
+        ("03/04/2024", "2024-03-04 or 2024-04-03"),
+        ("3.4.2024 10:00", "2024-03-04 or 2024-04-03"),
+        ("13/04/2024", "as 2024-04-13"),
+        ("04/04/2024", "as 2024-04-04"),
+        ("31/31/2024", "as 2024-12-31"),
+    ],
+)
+def test_an_ambiguous_date_gets_both_readings(cell, expected):
+    assert expected in rows(f"id,day\n1,{cell}\n", types={"day": "datetime"})[0].warning
+
+
+@pytest.mark.parametrize("delimiter", "\t,;")
+@pytest.mark.parametrize("closing", ['4,open,a 27"', '4,open",x', '4",open,x'])
+def test_stray_quotes_around_whole_rows_are_reported(delimiter, closing):
+    lines = ["id,state,title", "1,open,x", '2,open,"Print', "3,open,x", closing, "5,open,x"]
+    data = "\n".join(lines).replace(",", delimiter)
+    first, merged, last = rows(data)
+    assert "lines 3 to 5" in merged.warning + merged.advice
+    assert "--no-quotes" in merged.warning + merged.advice
+    assert not first.warning
+    assert not last.warning
+    assert [row.warning for row in rows(data, no_quotes=True)] == [""] * 5
+
+
+@pytest.mark.parametrize(
+    "data", ['id,to\n1,"1 Main St\nSalem, OR"\n', 'id\tnote\n1\t"a\n\nb"\n', 'id\n"a\nb"\n']
+)
+def test_an_ordinary_cell_with_line_breaks_is_not_reported(data):
+    assert [row.warning for row in rows(data)] == [""]
+
+
 def test_missing_value_markers_apply_only_to_columns_with_a_named_type():
     data = "a,b,c,d,e\nNA,\\N,NULL,NA,NA\n"
     types = {"a": "int", "b": "date", "c": "float", "d": "auto"}
