@@ -5,18 +5,29 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from dynamo.client.errors import (
-    ConfigurationError,
-    ConnectionFailed,
-    KeyMissing,
-    OperationError,
-    WrongType,
-)
+from dynamo.client import errors
+from dynamo.client.errors import ConfigurationError
 from dynamo.integrations.cache import Cache
 
 log = logging.getLogger("dynamo.integrations")
 
 OPTION = "IGNORE_EXCEPTIONS"
+# Mistakes in the program or its settings, which a working ring would not cure.
+ALWAYS_RAISED = (
+    ConfigurationError,
+    errors.ClientForked,
+    errors.CodecError,
+    errors.KeyMissing,
+    errors.NoSuchCall,
+    errors.WrongType,
+)
+
+
+def is_ring_failure(error: BaseException | None) -> bool:
+    """Whether IGNORE_EXCEPTIONS applies to an error. It does to new classes unless listed above."""
+    if isinstance(error, errors.BatchError):
+        return all(map(is_ring_failure, error.exceptions))
+    return isinstance(error, errors.DynamoError) and not isinstance(error, ALWAYS_RAISED)
 
 
 class IgnoredErrors:
@@ -31,10 +42,8 @@ class IgnoredErrors:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if not self._enabled or not isinstance(error, ConnectionFailed | OperationError):
+        if not self._enabled or not is_ring_failure(error):
             return False
-        if isinstance(error, KeyMissing | WrongType):
-            return False  # the caller's mistake
         log.warning("ignoring a failed cache call: %s: %s", type(error).__name__, error)
         return True
 

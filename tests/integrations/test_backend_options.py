@@ -10,8 +10,11 @@ import flask_caching
 import pytest
 
 import dynamo
+from dynamo.client.errors import NoSuchCall
+from dynamo.embedded.processes import NodeFailed
 from dynamo.integrations import connections
 from dynamo.integrations.asgi import SessionMiddleware
+from dynamo.integrations.cache_errors import IgnoredErrors
 from dynamo.integrations.connections import Location, joined
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.integrations.flask import DynamoSessionInterface
@@ -132,6 +135,26 @@ def test_django_ignores_failures(caplog: pytest.LogCaptureFixture) -> None:
         assert (cache.set_many({"a": 2}), cache.get_or_set("a", 5)) == (["a"], 5)
         ring.start("n1")
         assert cache.get("a") == 1
+
+
+def subclasses(kind: type) -> set[type]:
+    return {kind}.union(*map(subclasses, kind.__subclasses__()))
+
+
+def test_every_error_class_is_ignored_except_mistakes_in_the_program() -> None:
+    raised = set()
+    for kind in subclasses(dynamo.DynamoError) | {ValueError, KeyboardInterrupt}:
+        try:
+            with IgnoredErrors(True):
+                raise kind("failed")
+        except kind:
+            raised.add(kind)
+    mistakes = {dynamo.CodecError, dynamo.KeyMissing, NoSuchCall, dynamo.WrongType}
+    mistakes |= {dynamo.ClientForked, *subclasses(dynamo.ConfigurationError)}
+    assert raised == mistakes | {ValueError, KeyboardInterrupt}
+    assert NodeFailed in subclasses(dynamo.DynamoError) - raised
+    with pytest.raises(dynamo.BatchError), IgnoredErrors(True):
+        raise dynamo.BatchError("failed", {"a": dynamo.DiskFull(""), "b": dynamo.CodecError("")})
 
 
 @pytest.mark.parametrize("name", ["IGNORE_EXCEPTIONS", "ignore_exceptions"])
