@@ -427,14 +427,14 @@ class SimClient(Caller):
         context, now_ms, key = response.context, self.world.now_ms, op.key
         known, uids = self._learn(key, context, response.values, 0, response.acked)
         copies, scope = self.copies, self.scope(levels.sites)
-        if levels.pr and self._overlaps(levels.pr, copies):
+        if levels.pr and self.overlaps(levels.pr, copies):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
             if self.last:
                 self.oracle.lone_read(key, uids, self.last, now_ms, scope)
         elif (
             len(context) == EMPTY_BYTES
             and not response.degraded
-            and self._overlaps(levels.r, copies)
+            and self.overlaps(levels.r, copies)
         ):
             # The key never existed, according to R nodes that must each be synced (R4).
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
@@ -448,7 +448,7 @@ class SimClient(Caller):
         self._note_through(key, op.coordinator, known.seen)
         return known
 
-    def _overlaps(self, r: int, copies: int) -> bool:
+    def overlaps(self, r: int, copies: int) -> bool:
         """Whether R replicas overlap with those that acknowledged a strict write."""
         config = self.world.config
         w = max(quorum(copies), min(config.w or quorum(copies), copies))
