@@ -66,7 +66,7 @@ class ManualRing:
     def member(self, name: str) -> ring.Member:
         return ring.Member(name, "127.0.0.1", 1, 2)
 
-    def start(self, name: str) -> Node:
+    def start(self, name: str, cold_start: int = 0) -> Node:
         """Start a node on its current store. Reusing a store simulates durable storage."""
         seed = len(self.sent) * 100 + self.names.index(name)
         self.nodes[name] = Node(
@@ -77,6 +77,7 @@ class ManualRing:
             self.stores[name],
             random.Random(seed),
             self.now,
+            cold_start=cold_start,
         )
         return self.nodes[name]
 

@@ -29,6 +29,7 @@ class NodeContext:
 
     # Request ids count up from this value (see `RequestIds`). `Node` sets it after the replica.
     request_id_base: int
+    cold_start = 0  # the token of a cold start, if this is one (see `cold_start`)
 
     def __init__(
         self, config: Config, name: str, store: Store, rng: random.Random, started_ms: int = 0

@@ -22,6 +22,8 @@ PARTITION_MASK = (1 << PARTITION_BITS) - 1
 LOST = b"ids lost"  # META key, present if ids were lost recently, even before a restart
 STILL_STORED_PREFIX = b"ghost/"  # in META: put id -> key of the row that still holds a dot of it
 ALL_PARTITIONS = -1
+LISTED = b"ids listed"  # META key: a wall time, and ids that were superseded before it
+LISTED_MAX = 100_000
 # The interval between expiry batches, and their minimum size. A batch is just large enough to keep
 # up: the interval's fraction of the retention period, times all ids. Ids that arrive together
 # expire together, and dropping 40,000 in one step blocked clients for 167 ms. Each batch is a
@@ -78,6 +80,25 @@ class PutIds:
         self._still_stored = {
             key[len(STILL_STORED_PREFIX) :]: storage_key for key, storage_key in still_stored
         }
+
+    def expire_by_wall_clock(self, wall_ms: int) -> None:
+        """Drop the ids of earlier runs that are old enough, and list the others for a later run.
+
+        Otherwise a node that only runs briefly would never drop any. This is for a sole member,
+        whose ids serve only the retries of clients.
+        """
+        listed = self._store.get(META, LISTED) or b""
+        if listed and abs(wall_ms - int.from_bytes(listed[:8], "big")) < self._memory_ms:
+            return
+        for at in range(8, len(listed), PUT_ID_BYTES):
+            put_id = listed[at : at + PUT_ID_BYTES]
+            if put_id not in self._still_stored and self.superseded_ids.pop(put_id, None):
+                self._store.delete(IDS, put_id)
+        ids = [x for x in islice(self.superseded_ids, LISTED_MAX) if len(x) == PUT_ID_BYTES]
+        if ids or listed:
+            self._store.put(
+                META, LISTED, wall_ms.to_bytes(8, "big") + b"".join(ids) if ids else b""
+            )
 
     def _index(self, put_id: bytes, partition: int, due_ms: int) -> None:
         self.superseded_ids[put_id] = due_ms << PARTITION_BITS | partition

@@ -7,7 +7,7 @@ its rows (see `tree_rebuild`).
 
 A pass takes `scrub_ms`, or less with fewer than SLICES_MIN rows. Slices are at least SLICE_MS
 apart, except after `hurry`. The position is saved once per partition, so a node that restarts daily
-still completes a pass.
+still completes a pass. An embedded node, which may run for only one slice, saves it after each.
 
 Cost: 2 us per cached 1 kB row. A million rows per week is 1.7 rows per second.
 
@@ -50,6 +50,7 @@ class Scrub:
         self._hurried = 0  # passes still to finish at full speed
         self.rows = 0  # rows read in this pass since startup
         self.paused = False
+        self._may_run_briefly = bool(context.cold_start)
 
     def hurry(self) -> None:
         """Scrub all rows as fast as possible."""
@@ -79,6 +80,8 @@ class Scrub:
             return
         total = self._replica.keys + sum(self._hints.counts().values())
         rows = self._slice(max(1, min(SLICE_ROWS, total // SLICES_MIN)))
+        if self._may_run_briefly:
+            self._save_position()
         pause_ms = self._config.scrub_ms * max(rows, 1) // max(total, SLICES_MIN)
         self._due_ms = now_ms + max(SLICE_MS, pause_ms)
 
@@ -117,12 +120,15 @@ class Scrub:
     def _end_partition(self, partition: bytes) -> None:
         if partition and _SPACES[self._space] == OBJECTS:
             self._replica.trees.start_rebuild(int.from_bytes(partition, "big"))
-            self._store.put(META, _POSITION_KEY, bytes([self._space]) + self._at)
+            self._save_position()
+
+    def _save_position(self) -> None:
+        self._store.put(META, _POSITION_KEY, bytes([self._space]) + self._at)
 
     def _end_space(self) -> None:
         self._at = b""
         self._space = (self._space + 1) % len(_SPACES)
-        self._store.put(META, _POSITION_KEY, bytes([self._space]))
+        self._save_position()
         if not self._space:
             self.stats["scrubs"] += 1
             self._passed_ms = self._now_ms

@@ -38,7 +38,8 @@ Invariants
   Y3  No member is skipped. An unresponsive member blocks all collection and is reported.
   Y4  A replica purges nothing while any member is unreachable.
 
-An expired value is purged in the same way once it has expired on every replica's clock.
+An expired value is purged in the same way once it has expired on every replica's clock. After a
+`cold_start`, one sweep is enough for the rows of earlier runs.
 
 Cost: two short messages per member every `quiet_ms` while there is anything to collect, then one
 page per step. Without deletes, it is one check per step.
@@ -67,6 +68,7 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
+from dynamo.core.tombstones.cold_start import ColdStart
 from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
 from dynamo.core.values import dvv
@@ -179,6 +181,14 @@ class TombstoneGC:
         # leader -> sweep -> time of this node's first response, on its own clock (Y2)
         self._answered: dict[str, dict[int, int]] = {}
         self.blocked: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
+        cold = self._cold_start = ColdStart(context)
+        if context.cold_start:
+            for partition, ownership in enumerate(self._cluster.table.ownerships):
+                if self._why_blocked(partition, *ownership.epoch, busy=False) in (0, UNSYNCED):
+                    cold.settled[partition] = ownership
+            pending = [x for x in cold.settled if x in self._expiry_index.partitions]
+            context.rng.shuffle(pending)  # a short run may not reach them all
+            cold.pending = dict.fromkeys(pending)
 
     # --- schedule -----------------------------------------------------------------------------
 
@@ -222,7 +232,7 @@ class TombstoneGC:
 
     def _members_hash(self) -> int:
         names = sorted([self._cluster.name, *self._members()])
-        return mmh3.mmh3_32_uintdigest("\n".join(names).encode())
+        return mmh3.mmh3_32_uintdigest("\n".join(names).encode()) ^ self._cold_start.token
 
     def _begin(self, now_ms: int) -> None:
         self._ready.update(self._proven)
@@ -231,6 +241,8 @@ class TombstoneGC:
         self._seq += 1
         partition_ids = self._partitions_to_sweep(self._seq)
         if not partition_ids:
+            if self._cold_start.token and self._ready:  # their pass may still be interrupted
+                self._next_ms = self._cold_start.retry_ms()
             self._clean.clear()
             self.blocked.clear()
             return
@@ -249,8 +261,13 @@ class TombstoneGC:
         """Return the partitions that this node leads and that have deleted or expired rows."""
         ownerships, wall_ms = self._cluster.table.ownerships, self._turn.wall_ms
         proofs = {}
-        for partition, known in self._expiry_index.partitions.items():
-            if known.ends_wall_ms <= wall_ms and self._leads(partition):
+        indexed = self._expiry_index.partitions
+        candidates: Iterable[int] = indexed
+        if self._cold_start.token:
+            pending = self._cold_start.pending
+            candidates = [x for x in pending if x in indexed and x not in self._ready]
+        for partition in candidates:
+            if indexed[partition].ends_wall_ms <= wall_ms and self._leads(partition):
                 proofs[partition] = ownerships[partition], number, self._marks.next_mark(partition)
                 if len(proofs) >= SWEEP_PARTITIONS_MAX:
                     break
@@ -290,6 +307,10 @@ class TombstoneGC:
         self._sweep = None
         self._next_ms = now_ms + self._config.quiet_ms
         self.stats["sweeps"] += 1
+        if self._cold_start.token:
+            self._ready.update(clean)
+            self._clean, self._proven = {}, {}
+            self._next_ms = self._cold_start.retry_ms()
 
     def on_swept(self, sender: str, message: m.Swept, sent_at_ms: int) -> None:
         """Record a member's response to a sweep."""
@@ -335,6 +356,8 @@ class TombstoneGC:
         for partition, ver, phase, mark in partition_ids:
             asked = self._marks.floor(partition)
             why = self._why_blocked(partition, ver, phase, partition in busy)
+            if self._cold_start.token and not why and not self._was_settled(partition):
+                why = BUSY
             if asked > mark or (asked == mark and not again):
                 why = MARKED
             elif asked < mark:
@@ -346,6 +369,9 @@ class TombstoneGC:
             while len(answered) > SWEEPS_KEPT:
                 del answered[next(iter(answered))]
         return blocked
+
+    def _was_settled(self, partition: int) -> bool:
+        return self._cold_start.settled.get(partition) is self._cluster.table.ownerships[partition]
 
     def _why_blocked(self, partition: int, ver: int, phase: int, busy: bool) -> int:
         ownership = self._cluster.table.ownerships[partition]
@@ -389,6 +415,7 @@ class TombstoneGC:
             self._advance_page(self._page, now_ms)
         if len(entries) < self._config.exchange_rows:
             known.end()
+            self._cold_start.pending.pop(partition, None)
             self._leave(partition)
         else:
             self._at = entries[-1][0] + b"\0"
